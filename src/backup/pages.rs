@@ -22,7 +22,8 @@ pub struct BackupKeyPager<'a> {
     prefix: &'a [u8],
     revision: u64,
     max_page_bytes: usize,
-    /// The key at which the next page of the listing begins. It is empty before the first page, and `None` after the last.
+    /// The key at which the next page of the listing begins. It is empty before the first page, and
+    /// `None` after the last.
     start: Option<Bytes>,
 }
 

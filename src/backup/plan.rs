@@ -85,13 +85,18 @@ pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestoreP
         // A bump (a rise of the revision without a change) drops all history.
         _ if last > revision => last,
         BackupFormat::Etcd => compacted,
-        // Keep as much history as fits into memory. If keys that are too large for mökv are left out, also drop the history before their last write, or an earlier, smaller value of such a key would become its current one.
+        // Keep as much history as fits into memory. If keys that are too large for mökv are left
+        // out, also drop the history before their last write, or an earlier, smaller value of such
+        // a key would become its current one.
         BackupFormat::Mokv => stats
             .first_revision_within(target.data_budget_bytes())
             .max(stats.oversized.last_revision()),
     };
 
-    // A restore can bump the revision, which raises it without a write and drops all history. This restore may do so, or the etcd file may come from one that did and have no earlier history. In both cases, set the compacted revision as mökv does after any bump: just below the bumped revision.
+    // A restore can bump the revision, which raises it without a write and drops all history. This
+    // restore may do so, or the etcd file may come from one that did and have no earlier history.
+    // In both cases, set the compacted revision as mökv does after any bump: just below the bumped
+    // revision.
     let first = first.max(compacted);
     let is_bumped = last > revision || scan.bumped_to == Some(first);
     Ok(RestorePlan {
@@ -175,7 +180,9 @@ pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
 /// that would prevent a rollback.
 fn store_format(scan: &BackupScan) -> StoreFormat {
     match scan.format {
-        // The data is an archived backup plus later changes. In between, the leader may have upgraded the cluster's store format automatically, so use at least the format that such an upgrade reaches.
+        // The data is an archived backup plus later changes. In between, the leader may have
+        // upgraded the cluster's store format automatically, so use at least the format that such
+        // an upgrade reaches.
         Some(base) if scan.is_replayed => base.max(StoreFormat::AUTOMATIC),
         Some(base) => base,
         None => StoreFormat::LATEST,

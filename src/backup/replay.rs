@@ -52,7 +52,9 @@ pub(super) struct BackupReplay {
     changes: Box<dyn EventSource>,
     /// The revision to restore. Later versions are left out.
     last_revision: u64,
-    /// The leases of the keys that were written by the replayed log, sorted by id. Each replaces the backup's lease with the same id, because that id may have been granted again with another TTL.
+    /// The leases of the keys that were written by the replayed log, sorted by id. Each replaces
+    /// the backup's lease with the same id, because that id may have been granted again with
+    /// another TTL.
     leases: Vec<Lease>,
     stage: BackupReplayStage,
 }
@@ -82,7 +84,9 @@ impl BackupReplay {
         }
     }
 
-    /// Recreates the leases of the keys that the replayed log wrote, because the log records no lease grants. `ttls` has the TTLs that the archiver looked up. Keys whose current version is among the first `base_versions` are skipped, because the backup has their leases.
+    /// Recreates the leases of the keys that the replayed log wrote, because the log records no
+    /// lease grants. `ttls` has the TTLs that the archiver looked up. Keys whose current version is
+    /// among the first `base_versions` are skipped, because the backup has their leases.
     ///
     /// Returns the total number of leases, including those of the backup.
     pub(super) fn add_leases(
@@ -101,7 +105,9 @@ impl BackupReplay {
                 continue;
             }
 
-            // The archive's log has no TTL for a lease that had ended when the archiver looked it up. Keep the backup's lease then. If the backup lacks it too, create it with the minimum TTL, so that its keys expire soon.
+            // The archive's log has no TTL for a lease that had ended when the archiver looked it
+            // up. Keep the backup's lease then. If the backup lacks it too, create it with the
+            // minimum TTL, so that its keys expire soon.
             let logged_ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
             let is_in_base = !keys.has_missing_lease(key);
             if logged_ttl_s == 0 && is_in_base {
@@ -147,7 +153,8 @@ impl PartReader for BackupReplay {
                 }
                 BackupReplayStage::Base => match self.base.next_part()? {
                     Some(Leases(mut leases)) => {
-                        // Drop the backup's leases that were already returned with a TTL from the archive's log, so that no id appears twice.
+                        // Drop the backup's leases that were already returned with a TTL from the
+                        // archive's log, so that no id appears twice.
                         let find = |id| self.leases.binary_search_by_key(&id, |logged| logged.id);
                         leases.retain(|lease| find(lease.id).is_err());
                         (Some(Leases(leases)), BackupReplayStage::Base)

@@ -194,7 +194,8 @@ pub(super) struct LiveKeys {
 
 pub(super) struct LiveKey {
     pub(super) key: Box<[u8]>,
-    /// The ordinal of the key's current version among all versions in the backup, starting at 1. A later pass over the backup recognizes the version by it, without comparing keys.
+    /// The ordinal of the key's current version among all versions in the backup, starting at 1. A
+    /// later pass over the backup recognizes the version by it, without comparing keys.
     pub(super) position: u64,
     pub(super) lease: i64,
     pub(super) state_hash: StateHash,

@@ -27,7 +27,9 @@ pub type SnapshotParts = Box<dyn Iterator<Item = Result<SnapshotPart, BackupErro
 struct PartSelector {
     source: Box<dyn PartReader + Send>,
     plan: RestorePlan,
-    /// The ordinals of the backup's versions that are current at the oldest revision that the restore keeps. All other versions from before that revision are dropped. The order is descending, so that each is popped when its version is read.
+    /// The ordinals of the backup's versions that are current at the oldest revision that the
+    /// restore keeps. All other versions from before that revision are dropped. The order is
+    /// descending, so that each is popped when its version is read.
     live: Vec<u64>,
     /// The number of versions that were read from the source so far.
     position: u64,

@@ -24,7 +24,9 @@ pub struct UndoRange {
     pub base: u64,
     /// The last revision to undo. With `None`, only deletes after `base` are undone.
     pub until: Option<u64>,
-    /// The number of the timeline (one cluster's history in an archive) to which these revisions belong, if they are read from an archive. Suggested commands pass it as `--timeline`, because another cluster's history can have the same revisions.
+    /// The number of the timeline (one cluster's history in an archive) to which these revisions
+    /// belong, if they are read from an archive. Suggested commands pass it as `--timeline`,
+    /// because another cluster's history can have the same revisions.
     pub timeline: Option<u32>,
 }
 
@@ -67,7 +69,9 @@ pub struct PriorVersion {
 pub struct UndoScan {
     /// The revisions to undo.
     pub range: UndoRange,
-    /// True if the caller supplies every change in the revisions to undo. The scan then knows which keys changed, and saves memory by ignoring all others. Otherwise it must hold every key, to compare its earlier and its current version.
+    /// True if the caller supplies every change in the revisions to undo. The scan then knows which
+    /// keys changed, and saves memory by ignoring all others. Otherwise it must hold every key, to
+    /// compare its earlier and its current version.
     has_changes: bool,
     keys: BTreeMap<Bytes, UndoKeyState>,
     bytes: usize,
@@ -107,7 +111,8 @@ pub enum UndoAction {
     Update,
     /// Deletes a key that was created in the undo range.
     Delete,
-    /// Leaves a key alone because it was written again after the revisions to undo, and reverting it would lose that write.
+    /// Leaves a key alone because it was written again after the revisions to undo, and reverting
+    /// it would lose that write.
     SkipWritten,
     /// Skips a key whose lease has expired or was revoked.
     SkipLeaseEnded,
@@ -122,7 +127,8 @@ pub struct UndoStep {
     pub key: Bytes,
     /// The version to write, or `None` for a delete.
     pub before: Option<PriorVersion>,
-    /// The key's current `mod_revision`, or 0 if it does not exist. The undo writes the key only if this still holds, so that it overwrites no concurrent write.
+    /// The key's current `mod_revision`, or 0 if it does not exist. The undo writes the key only if
+    /// this still holds, so that it overwrites no concurrent write.
     pub expected_revision: u64,
     /// True if the write creates the key, or makes its value longer.
     pub grows: bool,
@@ -164,7 +170,8 @@ impl UndoScan {
         Ok(())
     }
 
-    /// Records the version that a key has in the cluster now, which shows whether it still needs reverting and whether it was written again since. A later call for the same key replaces it.
+    /// Records the version that a key has in the cluster now, which shows whether it still needs
+    /// reverting and whether it was written again since. A later call for the same key replaces it.
     pub fn add_present(&mut self, version: KeyChange<'_>) -> Result<(), UndoTooLarge> {
         if self.is_relevant(version.key) {
             let key = self.entry(version.key)?;
@@ -178,7 +185,8 @@ impl UndoScan {
         Ok(())
     }
 
-    /// Returns true if there is certainly nothing to undo: the caller has supplied all changes in the revisions to undo, and there were none.
+    /// Returns true if there is certainly nothing to undo: the caller has supplied all changes in
+    /// the revisions to undo, and there were none.
     pub fn is_empty(&self) -> bool {
         self.has_changes && self.keys.is_empty()
     }
@@ -208,7 +216,10 @@ impl UndoScan {
             let expected_revision = key.present.map_or(0, |present| present.revision);
             let is_written_later = match self.range.until {
                 None => key.present.is_some(),
-                // Decide whether the key was written after the revisions to undo. Those may come from an archive of the cluster before it was restored, so they cannot be ordered against the key's current revision. Any revision other than the one that the key had at `until` therefore counts as a later write.
+                // Decide whether the key was written after the revisions to undo. Those may come
+                // from an archive of the cluster before it was restored, so they cannot be ordered
+                // against the key's current revision. Any revision other than the one that the key
+                // had at `until` therefore counts as a later write.
                 Some(_) if self.has_changes => {
                     key.is_changed_later || expected_revision != key.range_end_revision
                 }

@@ -169,7 +169,9 @@ impl VerifiedBackup {
             progress,
         )?;
 
-        // A backup has only the leases that existed at its last revision. If an earlier revision is restored, any key's lease may be missing, so check the leases of all keys and not only of those that the log wrote.
+        // A backup has only the leases that existed at its last revision. If an earlier revision is
+        // restored, any key's lease may be missing, so check the leases of all keys and not only of
+        // those that the log wrote.
         let base_versions =
             if revision < self.summary.revision { 0 } else { self.summary.versions };
         let leases = source.add_leases(&keys, base_versions, ttls);
@@ -227,9 +229,14 @@ impl VerifiedBackup {
         self.scan.compacted
     }
 
-    /// Returns how far to raise the revision when mökv starts on a data directory that `etcdutl snapshot restore` has written. `unix_ms` is the wall clock.
+    /// Returns how far to raise the revision when mökv starts on a data directory that
+    /// `etcdutl snapshot restore` has written. `unix_ms` is the wall clock.
     ///
-    /// An operator who passed `--bump-revision` to `etcdutl` wants the revision to exceed all that clients have seen. But mökv's own restores and recoveries derive the revision from the clock, and the usual bump of a billion stays far below such a revision. So the revision is raised according to the clock here too. If `etcdutl` made no bump, the revision and the history are kept.
+    /// An operator who passed `--bump-revision` to `etcdutl` wants the revision to exceed all that
+    /// clients have seen. But mökv's own restores and recoveries derive the revision from the
+    /// clock, and the usual bump of a billion stays far below such a revision. So the revision is
+    /// raised according to the clock here too. If `etcdutl` made no bump, the revision and the
+    /// history are kept.
     #[must_use]
     pub fn bump_after_etcdutl(&self, unix_ms: u64) -> RevisionBump {
         if !self.scan.is_newly_bumped {
@@ -256,7 +263,9 @@ impl VerifiedBackup {
     /// When the target cannot hold the data, or the file cannot be read again.
     pub fn plan(&mut self, target: &RestoreTarget) -> Result<RestorePlan, BackupError> {
         let BackupScan { stats, compacted, .. } = &mut self.scan;
-        // If `key_count` is unset, the memory that the data needs was only estimated from above. Measure it exactly only if that estimate exceeds the budget, because measuring takes another pass over the file and a table of all keys.
+        // If `key_count` is unset, the memory that the data needs was only estimated from above.
+        // Measure it exactly only if that estimate exceeds the budget, because measuring takes
+        // another pass over the file and a table of all keys.
         if stats.key_count.is_none() && stats.live_bytes > target.data_budget_bytes() {
             *stats =
                 VersionStats::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?

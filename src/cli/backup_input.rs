@@ -48,9 +48,11 @@ pub(crate) struct RestorePointArgs {
 }
 
 impl BackupInputArgs {
-    /// Verifies the backup file, or assembles a backup from an archive at the revision or time that `at` selects.
+    /// Verifies the backup file, or assembles a backup from an archive at the revision or time that
+    /// `at` selects.
     ///
-    /// A stream or a gzipped file is read through a temporary file, which is returned too. Dropping that deletes the file, so the caller must keep it while it uses the backup.
+    /// A stream or a gzipped file is read through a temporary file, which is returned too. Dropping
+    /// that deletes the file, so the caller must keep it while it uses the backup.
     pub(super) fn read(
         &self,
         at: &RestorePointArgs,
@@ -67,7 +69,9 @@ impl BackupInputArgs {
         Ok((listing.backup(&listing.locate_exactly(at.moment)?)?, None))
     }
 
-    /// Checks, before anything is written, that the data of `backup` fits its destination `target`: a member with its memory limit, or a converted file. Prints the warnings about that restore, and fails if it is not possible.
+    /// Checks, before anything is written, that the data of `backup` fits its destination `target`:
+    /// a member with its memory limit, or a converted file. Prints the warnings about that restore,
+    /// and fails if it is not possible.
     pub(super) fn check_plan(
         &self,
         backup: &mut VerifiedBackup,

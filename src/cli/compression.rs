@@ -139,7 +139,8 @@ fn detect_format(path: &Path) -> Option<CompressionFormat> {
     COMPRESSION_FORMATS.into_iter().find(|format| format.matches_header(&header))
 }
 
-/// Whether a compressed input is a file or a stream, which decides how an error tells the user to unpack it.
+/// Whether a compressed input is a file or a stream, which decides how an error tells the user to
+/// unpack it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PackedInput {
     File,

@@ -40,7 +40,9 @@ const SYNONYMS: [(&str, &[&str]); 5] = [
 
 const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
 
-/// The tips to show when a user types a command or flag that `mokv` lacks, mostly those of etcdctl. Each row has three strings: the space-separated commands or flags that trigger it, the `mokv` subcommands under which it applies (empty for all), and the tip. The first matching row is used.
+/// The tips to show when a user types a command or flag that `mokv` lacks, mostly those of etcdctl.
+/// Each row has three strings: the space-separated commands or flags that trigger it, the `mokv`
+/// subcommands under which it applies (empty for all), and the tip. The first matching row is used.
 #[rustfmt::skip]
 const ETCDCTL_TIPS: &[(&str, &str, &str)] = &[
     ("list remove", "member", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one"),
@@ -134,7 +136,10 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
         ETCDCTL_TIPS.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
     };
 
-    // In `mokv --endpoints X defrag`, the real problem is the unknown command `defrag`. But clap reports `--endpoints` as unknown, because `mokv` and `mokv member` accept client flags only with a known subcommand. In that case, look for a tip for any of the arguments, not just the reported one.
+    // In `mokv --endpoints X defrag`, the real problem is the unknown command `defrag`. But clap
+    // reports `--endpoints` as unknown, because `mokv` and `mokv member` accept client flags only
+    // with a known subcommand. In that case, look for a tip for any of the arguments, not just the
+    // reported one.
     let lacks_command = verb.starts_with('-') || verb == "member";
     let row = match &*unknown {
         "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if lacks_command => {

@@ -148,16 +148,21 @@ impl OpenedBackup {
     }
 }
 
-/// A change, or a gap in the changes, that [`for_each_archived`] reports while it reads a range of revisions from a continuous backup archive. The archive has full backups, and a log of the changes between them.
+/// A change, or a gap in the changes, that [`for_each_archived`] reports while it reads a range of
+/// revisions from a continuous backup archive. The archive has full backups, and a log of the
+/// changes between them.
 pub(super) enum ArchiveHistoryItem<'a> {
     /// All puts and deletes of one revision, read from the archive's change log.
     Logged(&'a ArchivedRevision),
     /// A version that is missing from the archive's log, and was read from a full backup in the
     /// archive.
     InBase(KeyValue),
-    /// Revisions that the archive's change log lacks, and that no readable full backup has completely. If a backup has compacted them, the key versions that survived that compaction still follow as `InBase` items.
+    /// Revisions that the archive's change log lacks, and that no readable full backup has
+    /// completely. If a backup has compacted them, the key versions that survived that compaction
+    /// still follow as `InBase` items.
     Missing(RangeInclusive<u64>),
-    /// The full backup that should fill a gap in the archive's change log cannot be read. A `Missing` item for that gap follows.
+    /// The full backup that should fill a gap in the archive's change log cannot be read. A
+    /// `Missing` item for that gap follows.
     Unreadable(CliError),
 }
 
@@ -191,7 +196,10 @@ pub(super) fn for_each_archived(
     fill_gap_from_base(listing, catalog, next..=last, &mut visit)
 }
 
-/// Passes to `visit` the key versions of the revisions in `gap`, which the archive's change log lacks. They are read from the MVCC history of the first full backup at or after the end of the gap. Revisions that this backup has compacted are reported as missing, as is the whole gap if there is no such backup or it is unreadable.
+/// Passes to `visit` the key versions of the revisions in `gap`, which the archive's change log
+/// lacks. They are read from the MVCC history of the first full backup at or after the end of the
+/// gap. Revisions that this backup has compacted are reported as missing, as is the whole gap if
+/// there is no such backup or it is unreadable.
 fn fill_gap_from_base(
     listing: &ArchiveListing<'_>,
     catalog: &TimelineCatalog,

@@ -101,7 +101,10 @@ impl ServerCertVerifier for BundleVerifier {
         if chained.is_ok() || !self.trusted.contains(first) {
             return chained;
         }
-        // Chain verification has failed, but the server's certificate is itself in the trusted bundle, as a self-signed one is. Verify it with only itself as the root, using the verifier of mökv's gRPC clients. That accepts a server certificate that is marked as a CA, and still checks its name, dates and key usage.
+        // Chain verification has failed, but the server's certificate is itself in the trusted
+        // bundle, as a self-signed one is. Verify it with only itself as the root, using the
+        // verifier of mökv's gRPC clients. That accepts a server certificate that is marked as a
+        // CA, and still checks its name, dates and key usage.
         let body = BASE64_STANDARD.encode(first);
         let own = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
         let pinned = server_verifier(own.as_bytes()).map_err(rustls::Error::General)?;

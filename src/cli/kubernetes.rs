@@ -37,7 +37,8 @@ pub(crate) enum StatefulSetLookup {
     Forbidden,
 }
 
-/// The fields of a StatefulSet from which `mokv pre-stop` tells why its pod stops: for a restart, for a scale-down, or because all pods stop.
+/// The fields of a StatefulSet from which `mokv pre-stop` tells why its pod stops: for a restart,
+/// for a scale-down, or because all pods stop.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct StatefulSet {
     pub(crate) metadata: StatefulSetMetadata,
@@ -67,7 +68,8 @@ struct StatefulSetOrdinals {
 }
 
 impl StatefulSetSpec {
-    /// Returns the first ordinal beyond the StatefulSet's desired pods. A pod with this or a higher ordinal is being removed by a scale-down.
+    /// Returns the first ordinal beyond the StatefulSet's desired pods. A pod with this or a higher
+    /// ordinal is being removed by a scale-down.
     pub(crate) fn end_ordinal(&self) -> u32 {
         self.ordinals.start.saturating_add(self.replicas)
     }
@@ -85,7 +87,8 @@ fn one() -> u32 {
 }
 
 impl StatefulSet {
-    /// Returns whether a rolling update is in progress: some pods do not run the StatefulSet's latest pod template yet.
+    /// Returns whether a rolling update is in progress: some pods do not run the StatefulSet's
+    /// latest pod template yet.
     pub(crate) fn is_rolling_out(&self) -> bool {
         self.status.current_revision != self.status.update_revision
     }

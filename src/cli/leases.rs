@@ -23,10 +23,12 @@ pub(super) struct LeaseExpiry {
 /// until their attempts time out.
 const MAX_PREFETCH_PAGE_TIME: Duration = Duration::from_millis(150);
 
-/// The remaining TTLs of the leases that an export encounters. Each lease is looked up once, with the first page of keys that uses it, so all its keys are exported with the same TTL.
+/// The remaining TTLs of the leases that an export encounters. Each lease is looked up once, with
+/// the first page of keys that uses it, so all its keys are exported with the same TTL.
 #[derive(Default)]
 pub(super) struct LeaseTtlCache {
-    /// The seconds that each lease had left when it was looked up, by lease id. 0 means that it had ended.
+    /// The seconds that each lease had left when it was looked up, by lease id. 0 means that it had
+    /// ended.
     seconds: BTreeMap<i64, u64>,
     /// The next page, if it was fetched during the lease lookups for the previous one.
     prefetched: Option<TimedPage>,
@@ -42,7 +44,9 @@ async fn read_timed(pages: &mut Pages) -> TimedPage {
 }
 
 impl LeaseTtlCache {
-    /// Returns the next page of an export's range scan, after caching the remaining TTL of each lease that its keys use. If this page was read quickly, the following page is fetched during those lookups, to save a round trip.
+    /// Returns the next page of an export's range scan, after caching the remaining TTL of each
+    /// lease that its keys use. If this page was read quickly, the following page is fetched during
+    /// those lookups, to save a round trip.
     pub(super) async fn next_page(
         &mut self,
         client: &Client,

@@ -135,7 +135,8 @@ fn every_link_leads_to_a_file_and_a_heading() {
     assert!(links > 100 && broken.is_empty(), "of {links} links, these are broken: {broken:#?}");
 }
 
-/// Returns the Markdown table for docs/reference/errors.md that lists each machine-readable error reason of the server, such as `TOO_MANY_OPERATIONS`, with its gRPC code and its explanation.
+/// Returns the Markdown table for docs/reference/errors.md that lists each machine-readable error
+/// reason of the server, such as `TOO_MANY_OPERATIONS`, with its gRPC code and its explanation.
 fn reasons() -> String {
     let mut errors = CallError::examples();
     errors.sort_by_key(|example| (example.code() as u8, example.reason()));
@@ -154,7 +155,9 @@ fn reasons() -> String {
     format!("\n## Reasons\n\n{head}\n{}", rows.concat())
 }
 
-/// Returns the Markdown table for docs/reference/errors.md that maps the messages of the etcd-compatible API to mökv's error reasons. It lists only errors whose message differs from the one in mökv's own API.
+/// Returns the Markdown table for docs/reference/errors.md that maps the messages of the
+/// etcd-compatible API to mökv's error reasons. It lists only errors whose message differs from the
+/// one in mökv's own API.
 fn etcd_messages() -> String {
     let mut by_message: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for error in CallError::examples() {

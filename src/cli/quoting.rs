@@ -99,7 +99,8 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub(crate) struct SuggestedCommand {
-    /// The beginning of the command line: the program and its subcommand, such as `mokv lease list`.
+    /// The beginning of the command line: the program and its subcommand, such as
+    /// `mokv lease list`.
     start: String,
     words: Vec<CommandWord>,
     /// The options that select the cluster and the user, which are printed last.
@@ -120,7 +121,10 @@ impl SuggestedCommand {
         SuggestedCommand { start: format!("mokv {verb}"), ..SuggestedCommand::default() }
     }
 
-    /// Begins to build an `etcdctl VERB` command line for a message to suggest, with the connection `options`. etcdctl fails if both a flag and its `ETCDCTL_*` variable are set. So an option whose variable is set here is written as `ETCDCTL_NAME=value` before the command, instead of as a flag.
+    /// Begins to build an `etcdctl VERB` command line for a message to suggest, with the connection
+    /// `options`. etcdctl fails if both a flag and its `ETCDCTL_*` variable are set. So an option
+    /// whose variable is set here is written as `ETCDCTL_NAME=value` before the command, instead of
+    /// as a flag.
     pub(super) fn etcdctl(
         verb: &'static str,
         options: &[(&'static str, OsString)],

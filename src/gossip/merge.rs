@@ -27,7 +27,9 @@ impl Gossip {
     pub(super) fn merge(&mut self, update: MemberUpdate, now_ms: u64) {
         let id = update.id;
 
-        // A member refutes a suspicion by sending an alive update with a greater SWIM incarnation number. So an alive update may exceed `MAX_INCARNATION` by one; otherwise a suspicion at exactly that limit could never be refuted.
+        // A member refutes a suspicion by sending an alive update with a greater SWIM incarnation
+        // number. So an alive update may exceed `MAX_INCARNATION` by one; otherwise a suspicion at
+        // exactly that limit could never be refuted.
         let is_refutation = update.status == ReportedStatus::Alive;
         let max_incarnation = if is_refutation { MAX_INCARNATION + 1 } else { MAX_INCARNATION };
         if update.incarnation > max_incarnation {

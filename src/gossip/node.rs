@@ -360,7 +360,8 @@ impl Gossip {
     /// Sends a packet to a member at the address `to`, and piggybacks as many updates as fit.
     pub(super) fn send(&mut self, to: String, receiver_id: NodeId, body: PacketBody, now_ms: u64) {
         if to == self.config.identity.peer_addr {
-            // The destination is this node's own address, which the member table can still list for a former member. Send nothing, because the packet would only come back to this node.
+            // The destination is this node's own address, which the member table can still list for
+            // a former member. Send nothing, because the packet would only come back to this node.
             return;
         }
 
@@ -373,7 +374,9 @@ impl Gossip {
             wire::GossipEncoder::packet(self.as_sender(), body, self.config.packet_bytes);
         let cluster = receiver.and_then(|member| member.cluster);
 
-        // First write the updates that must go out even if they are not queued: the receiver's own state if it is not marked alive, and this node's state in a ping. Remember which of them fit, so that the loop below does not add them twice.
+        // First write the updates that must go out even if they are not queued: the receiver's own
+        // state if it is not marked alive, and this node's state in a ping. Remember which of them
+        // fit, so that the loop below does not add them twice.
         let mut included_ids = self.mandatory_updates(receiver, body);
         included_ids.retain(|id| {
             self.table.update_for(*id, now_ms).is_some_and(|update| writer.push(&update))

@@ -20,13 +20,15 @@ use crate::types::NodeId;
 
 use super::limits::MAX_MEMBERS;
 
-/// Schedules SWIM's probes (pings that test whether a member is alive), one per protocol period. It stores the round-robin order of the members to probe, and the probe that waits for an ack.
+/// Schedules SWIM's probes (pings that test whether a member is alive), one per protocol period. It
+/// stores the round-robin order of the members to probe, and the probe that waits for an ack.
 #[derive(Clone, Debug)]
 pub(super) struct ProbeScheduler {
     /// The members to probe in the current round-robin pass, in order. There are no duplicates, and
     /// at most [`MAX_MEMBERS`]. Some may no longer be live.
     probe_order: Vec<NodeId>,
-    /// The position in `probe_order` of the next member to probe. The members before it were already probed or skipped in this round-robin pass.
+    /// The position in `probe_order` of the next member to probe. The members before it were
+    /// already probed or skipped in this round-robin pass.
     probed_count: usize,
     period_ends_ms: u64,
     probe: Option<ActiveProbe>,
@@ -39,7 +41,9 @@ struct ActiveProbe {
     stage: ProbeStage,
 }
 
-/// The member being probed, with its SWIM incarnation number when the probe began. A failed probe makes only that incarnation a suspect: if the member has announced a greater one since, that is newer evidence that it is alive.
+/// The member being probed, with its SWIM incarnation number when the probe began. A failed probe
+/// makes only that incarnation a suspect: if the member has announced a greater one since, that is
+/// newer evidence that it is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProbeTarget {
     pub(super) id: NodeId,
@@ -147,7 +151,8 @@ impl ProbeScheduler {
         }
     }
 
-    /// Ends the running probe successfully and returns true, if the ack has that probe's sequence number and comes from the probed member or from a member that was asked to ping it.
+    /// Ends the running probe successfully and returns true, if the ack has that probe's sequence
+    /// number and comes from the probed member or from a member that was asked to ping it.
     pub(super) fn on_ack(&mut self, seq: u32, sender: NodeId) -> bool {
         let is_acked = self.probe.as_ref().is_some_and(|probe| {
             probe.seq == seq
@@ -178,7 +183,8 @@ impl ProbeScheduler {
         }
     }
 
-    /// Ends the current SWIM protocol period. Returns a failure if the member probed in it has not acked, so that the caller marks that member as a suspect.
+    /// Ends the current SWIM protocol period. Returns a failure if the member probed in it has not
+    /// acked, so that the caller marks that member as a suspect.
     pub(super) fn end_period(&mut self) -> Option<ProbeFailure> {
         let ActiveProbe { target, stage, .. } = self.probe.take()?;
         let missing_nacks = match stage {
@@ -188,7 +194,8 @@ impl ProbeScheduler {
         Some(ProbeFailure { target, missing_nacks })
     }
 
-    /// Postpones the ping timeout and the end of the protocol period by `by_ms`. Called after a pause of this process, so that an ack that is still unread does not count as missing.
+    /// Postpones the ping timeout and the end of the protocol period by `by_ms`. Called after a
+    /// pause of this process, so that an ack that is still unread does not count as missing.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         self.period_ends_ms += by_ms;
         if let Some(ActiveProbe { stage: ProbeStage::Direct { until_ms }, .. }) = &mut self.probe {

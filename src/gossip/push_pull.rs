@@ -38,7 +38,9 @@ impl Gossip {
 
         if sender.id == self.config.identity.id {
             if let Some(at) = self.older_duplicate_addr(sender, &updates) {
-                // The request says that another process with this node's id started first. This node reports itself as a duplicate only on the evidence of a reply to its own request, so send a request to that process's address.
+                // The request says that another process with this node's id started first. This
+                // node reports itself as a duplicate only on the evidence of a reply to its own
+                // request, so send a request to that process's address.
                 self.query_duplicate(at, now_ms);
             }
             return Ok(self.encode_identity(PushPullDirection::Reply, now_ms));
@@ -49,9 +51,12 @@ impl Gossip {
         Ok(self.encode_table(PushPullDirection::Reply, sender.cluster, now_ms))
     }
 
-    /// Handles the reply to this node's push-pull request (an exchange of whole member tables), and merges the received table. Returns the node id and cluster of the sender.
+    /// Handles the reply to this node's push-pull request (an exchange of whole member tables), and
+    /// merges the received table. Returns the node id and cluster of the sender.
     ///
-    /// The table is not merged, and the returned cluster is `None`, in two cases. Either the sender has this node's id, for example because this node dialed its own address. Or neither node has a cluster yet, and this node is configured to join only an existing one.
+    /// The table is not merged, and the returned cluster is `None`, in two cases. Either the sender
+    /// has this node's id, for example because this node dialed its own address. Or neither node
+    /// has a cluster yet, and this node is configured to join only an existing one.
     ///
     /// # Errors
     /// When the reply is corrupt, has another version or cluster, is a request, or comes from an
@@ -87,7 +92,9 @@ impl Gossip {
         self.outbox.queue_push_pull(to, request);
     }
 
-    /// Returns a message with only this node's own entry, in which the incarnation number is the start time of this process. Two processes with the same node id exchange it to find out which of them started first.
+    /// Returns a message with only this node's own entry, in which the incarnation number is the
+    /// start time of this process. Two processes with the same node id exchange it to find out
+    /// which of them started first.
     fn encode_identity(&self, direction: PushPullDirection, now_ms: u64) -> Bytes {
         let mut writer = GossipEncoder::push_pull(self.as_sender(), direction);
         let own = self.table.update_for(self.config.identity.id, now_ms);
@@ -165,7 +172,8 @@ impl Gossip {
         }
     }
 
-    /// Encodes the member table as a push-pull message for a receiver in `cluster`. Members of other clusters are left out, so that clusters do not mix.
+    /// Encodes the member table as a push-pull message for a receiver in `cluster`. Members of
+    /// other clusters are left out, so that clusters do not mix.
     fn encode_table(
         &self,
         direction: PushPullDirection,

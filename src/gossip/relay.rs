@@ -59,7 +59,9 @@ impl RelayedProbes {
             return false;
         }
         let nack_at_ms = Some(now_ms + timeout_ms * 4 / 5);
-        // The member that requested this ping waits for the ack only until its SWIM protocol period ends, normally after 2.5 probe timeouts. Forget the request after four, when forwarding an ack would no longer help.
+        // The member that requested this ping waits for the ack only until its SWIM protocol period
+        // ends, normally after 2.5 probe timeouts. Forget the request after four, when forwarding
+        // an ack would no longer help.
         let expires_ms = now_ms + 4 * timeout_ms;
         self.relays.insert(seq, RelayedProbe { requester, target, nack_at_ms, expires_ms });
         true
@@ -92,7 +94,8 @@ impl RelayedProbes {
         self.relays.values().map(|relay| relay.nack_at_ms.unwrap_or(relay.expires_ms)).min()
     }
 
-    /// Postpones the nack and the expiry of every relayed probe by `by_ms`. Called after a pause of this process, during which the targets' acks could not be read.
+    /// Postpones the nack and the expiry of every relayed probe by `by_ms`. Called after a pause of
+    /// this process, during which the targets' acks could not be read.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for relay in self.relays.values_mut() {
             relay.expires_ms += by_ms;

@@ -23,7 +23,8 @@ pub(super) struct RoundTripTracker {
     samples: BTreeMap<NodeId, RecentSamples>,
 }
 
-/// The last two round-trip times that were measured to one member; both start at 0. The smaller one is the estimate, so that a single delayed ack does not raise it.
+/// The last two round-trip times that were measured to one member; both start at 0. The smaller one
+/// is the estimate, so that a single delayed ack does not raise it.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecentSamples {
     previous_ms: u64,
@@ -37,7 +38,9 @@ struct SentPing {
     seq: u32,
     target: NodeId,
     sent_ms: u64,
-    /// The longest pause of this process since the ping was sent. The ack may have waited unread in the socket for this long, so up to this much of the measured round trip may not be network delay.
+    /// The longest pause of this process since the ping was sent. The ack may have waited unread in
+    /// the socket for this long, so up to this much of the measured round trip may not be network
+    /// delay.
     stall_ms: u64,
 }
 
@@ -53,18 +56,24 @@ impl RoundTripTracker {
         let ping = self.pings.iter().find(|ping| (ping.seq, ping.target) == (seq, sender));
         let Some(&SentPing { sent_ms, stall_ms, .. }) = ping else { return };
 
-        // A member whose process was paused acks all the pings that it missed at once, and each ack would look like a long round trip. Forget the other pings to that member, so that one pause gives only one slow measurement.
+        // A member whose process was paused acks all the pings that it missed at once, and each ack
+        // would look like a long round trip. Forget the other pings to that member, so that one
+        // pause gives only one slow measurement.
         self.pings.retain(|ping| ping.target != sender);
 
         let samples = self.samples.entry(sender).or_default();
-        // If this process was paused, the ack may have waited unread for up to `stall_ms`, so the true round trip lies between `took_ms - stall_ms` and `took_ms`. Take the value in that range that is closest to the previous measurement.
+        // If this process was paused, the ack may have waited unread for up to `stall_ms`, so the
+        // true round trip lies between `took_ms - stall_ms` and `took_ms`. Take the value in that
+        // range that is closest to the previous measurement.
         let took_ms = now_ms.saturating_sub(sent_ms);
         let sample_ms = samples.latest_ms.clamp(took_ms.saturating_sub(stall_ms), took_ms);
         *samples =
             RecentSamples { previous_ms: samples.latest_ms, latest_ms: sample_ms, latest_seq: seq };
     }
 
-    /// Records that this process was paused for `stall_ms`. Acks to the pending pings may have waited unread meanwhile, so up to that much is later discounted from their measured round-trip times.
+    /// Records that this process was paused for `stall_ms`. Acks to the pending pings may have
+    /// waited unread meanwhile, so up to that much is later discounted from their measured
+    /// round-trip times.
     pub(super) fn record_stall(&mut self, stall_ms: u64) {
         for ping in &mut self.pings {
             ping.stall_ms = ping.stall_ms.max(stall_ms);

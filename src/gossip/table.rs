@@ -65,7 +65,8 @@ enum TimedState {
 pub(super) enum MergeOutcome {
     /// No change: the table has the same or newer information.
     Stale,
-    /// The member was already suspected of being dead, and the update names further members whose probes of it failed. That can shorten the time until it is declared dead.
+    /// The member was already suspected of being dead, and the update names further members whose
+    /// probes of it failed. That can shorten the time until it is declared dead.
     Confirmed,
     /// The update added the member or replaced its entry, so it must be gossiped on.
     Changed,
@@ -221,7 +222,8 @@ impl MemberTable {
         others.filter_map(MemberRecord::deadline_ms).min()
     }
 
-    /// Gives every suspected member `by_ms` more time before it is declared dead. Called after a pause of this process, during which it could not receive refutations.
+    /// Gives every suspected member `by_ms` more time before it is declared dead. Called after a
+    /// pause of this process, during which it could not receive refutations.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for entry in self.entries.values_mut() {
             if let TimedState::Suspect(suspicion) = &mut entry.timed_state {

@@ -61,7 +61,8 @@ pub struct RecoveredRaftState {
 }
 
 impl Config {
-    /// Returns the default settings for the server `id`. `seed` seeds its random choices, such as election timeouts.
+    /// Returns the default settings for the server `id`. `seed` seeds its random choices, such as
+    /// election timeouts.
     #[must_use]
     pub fn lan(id: NodeId, seed: u64) -> Config {
         Config {

@@ -22,7 +22,11 @@ use super::{Raft, RaftRole};
 /// flight to it and nothing shows that any has arrived. TCP needs about half of that time to
 /// retransmit a segment three times.
 const UNDELIVERED_TIMEOUTS: u64 = 8;
-/// The number of election timeouts for which a server delays its next campaign after it stepped down because its entries did not reach a majority. It has the longest log, and would otherwise win again. The other voters can start two elections in that time, since starting one needs no disk write. If they are not a majority without this server, the cluster has no leader for this long.
+/// The number of election timeouts for which a server delays its next campaign after it stepped
+/// down because its entries did not reach a majority. It has the longest log, and would otherwise
+/// win again. The other voters can start two elections in that time, since starting one needs no
+/// disk write. If they are not a majority without this server, the cluster has no leader for this
+/// long.
 const CAMPAIGN_DELAY_TIMEOUTS: u64 = 4;
 
 impl Raft {
@@ -53,7 +57,9 @@ impl Raft {
         }
     }
 
-    /// Returns whether a majority of the voters has responded within the election timeout and also receives this leader's entries. Heartbeats alone do not show that: a path that drops large packets passes them but blocks entries. If this is false, the leader steps down.
+    /// Returns whether a majority of the voters has responded within the election timeout and also
+    /// receives this leader's entries. Heartbeats alone do not show that: a path that drops large
+    /// packets passes them but blocks entries. If this is false, the leader steps down.
     pub(super) fn delivers_to_majority(&self) -> bool {
         let RaftRole::Leader(leader) = &self.role else { return false };
         let receives = |progress: &Progress| {

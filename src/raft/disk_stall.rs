@@ -22,16 +22,22 @@ use crate::types::{Entry, Index};
 /// Shared disks sometimes pause for about one election timeout, and waiting for them is faster than
 /// an election.
 const STALLED_DISK_TIMEOUTS: u64 = 4;
-/// How long one disk write of the leader may stay pending while a majority of the voters has stored more than the leader, or waits for entries from the leader's disk. After that, the leader steps down. It is twice the slowest supported fsync.
+/// How long one disk write of the leader may stay pending while a majority of the voters has stored
+/// more than the leader, or waits for entries from the leader's disk. After that, the leader steps
+/// down. It is twice the slowest supported fsync.
 const MAX_BLOCKING_WRITE_MS: u64 = 4_000;
 
 /// The leader's record of the followers' disks, which distinguishes a stall of its own disk from a
 /// stall of all disks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskStallDetector {
-    /// The last time at which the followers' disks seemed stalled, because fewer than a majority acknowledged appends on time. For a while after that, the leader does not step down for its own stalled disk, which may share the cause.
+    /// The last time at which the followers' disks seemed stalled, because fewer than a majority
+    /// acknowledged appends on time. For a while after that, the leader does not step down for its
+    /// own stalled disk, which may share the cause.
     shared_stall_ms: Option<u64>,
-    /// When the leader's disk seems stalled, the leader appends a no-op entry to test whether the followers can still write. This is its durable index at the last such test. The index does not move during a stall, so each stall is tested only once.
+    /// When the leader's disk seems stalled, the leader appends a no-op entry to test whether the
+    /// followers can still write. This is its durable index at the last such test. The index does
+    /// not move during a stall, so each stall is tested only once.
     probed_at_index: Option<Index>,
 }
 
@@ -54,7 +60,9 @@ impl Raft {
             leader.disk_stall.shared_stall_ms = Some(now_ms);
         }
 
-        // If the followers' disks were stalled too, the leader's disk may simply be the last to resume. So step down only if it is still stalled `stall_timeout_ms` after theirs have recovered.
+        // If the followers' disks were stalled too, the leader's disk may simply be the last to
+        // resume. So step down only if it is still stalled `stall_timeout_ms` after theirs have
+        // recovered.
         is_stalled
             && leader
                 .disk_stall
@@ -88,7 +96,9 @@ impl Raft {
         usual_ms.max(stretched_ms.min(MAX_BLOCKING_WRITE_MS))
     }
 
-    /// Returns whether the leader's disk is the bottleneck: a majority of the voters are responsive followers that have stored more entries than the leader, or that wait for the leader to read old entries or a snapshot from its disk. Such a majority could commit without this leader.
+    /// Returns whether the leader's disk is the bottleneck: a majority of the voters are responsive
+    /// followers that have stored more entries than the leader, or that wait for the leader to read
+    /// old entries or a snapshot from its disk. Such a majority could commit without this leader.
     fn is_disk_behind_majority(&self) -> bool {
         self.is_follower_majority(|progress| {
             self.now_ms - progress.contact_ms() < self.config.timing.election_ms()

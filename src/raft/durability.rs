@@ -22,7 +22,8 @@ pub(super) struct DurabilityTracker {
     index: Index,
     /// The Readys that were submitted to the disk and are not durable yet, oldest first.
     queue: VecDeque<PendingWrite>,
-    /// The moving average of the time from submitting a write to this server's disk until it is durable.
+    /// The moving average of the time from submitting a write to this server's disk until it is
+    /// durable.
     latency: AckLatency,
 }
 
@@ -37,9 +38,13 @@ struct PendingWrite {
     /// The time at which the disk started this write: when it was submitted, or when the previous
     /// write finished.
     started_ms: u64,
-    /// The time that a majority of the voters took to store the entries of this still pending write; `None` until they are committed. The leader compares its own disk with it, to detect that the disk is much slower than the followers' disks.
+    /// The time that a majority of the voters took to store the entries of this still pending
+    /// write; `None` until they are committed. The leader compares its own disk with it, to detect
+    /// that the disk is much slower than the followers' disks.
     majority_ms: Option<u64>,
-    /// The time since which, while this write was pending, a majority of the voters has continuously been ahead of this leader's disk or waited for entries to be read from it; otherwise `None`. The leader steps down if that lasts too long.
+    /// The time since which, while this write was pending, a majority of the voters has
+    /// continuously been ahead of this leader's disk or waited for entries to be read from it;
+    /// otherwise `None`. The leader steps down if that lasts too long.
     blocking_since_ms: Option<u64>,
 }
 
@@ -64,7 +69,9 @@ impl DurabilityTracker {
         self.hard_state == hard_state
     }
 
-    /// Returns whether this server's disk has a low average write latency, and its oldest pending write is not taking unusually long. The leader then expects its own copy of new entries to count towards the majority soon.
+    /// Returns whether this server's disk has a low average write latency, and its oldest pending
+    /// write is not taking unusually long. The leader then expects its own copy of new entries to
+    /// count towards the majority soon.
     pub(super) fn is_timely(&self, now_ms: u64) -> bool {
         self.latency.is_timely(self.queue.front().map(|oldest| oldest.submitted_ms), now_ms)
     }
@@ -76,14 +83,20 @@ impl DurabilityTracker {
             .is_some_and(|oldest| now_ms >= oldest.started_ms.saturating_add(limit_ms))
     }
 
-    /// Returns whether this leader's disk is much slower than the followers' disks: its oldest write has been pending for three times as long as a majority took to store the same entries, plus `slack_ms`. The factor is three because an equally fast disk may need twice their time, if the write queues behind another one.
+    /// Returns whether this leader's disk is much slower than the followers' disks: its oldest
+    /// write has been pending for three times as long as a majority took to store the same entries,
+    /// plus `slack_ms`. The factor is three because an equally fast disk may need twice their time,
+    /// if the write queues behind another one.
     pub(super) fn is_outpaced(&self, now_ms: u64, slack_ms: u64) -> bool {
         self.queue.front().is_some_and(|PendingWrite { submitted_ms, majority_ms, .. }| {
             majority_ms.is_some_and(|took_ms| now_ms >= submitted_ms + 3 * took_ms + slack_ms)
         })
     }
 
-    /// Times how long the leader's disk has been the bottleneck, so that the leader can step down if that lasts. `is_blocking` is true while a majority of the voters has stored more than this disk, or waits for entries to be read from it. Returns how long it has been true during the oldest pending write, or `None` if it is false or no write is pending.
+    /// Times how long the leader's disk has been the bottleneck, so that the leader can step down
+    /// if that lasts. `is_blocking` is true while a majority of the voters has stored more than
+    /// this disk, or waits for entries to be read from it. Returns how long it has been true during
+    /// the oldest pending write, or `None` if it is false or no write is pending.
     pub(super) fn track_blocking(&mut self, is_blocking: bool, now_ms: u64) -> Option<u64> {
         let since_ms = &mut self.queue.front_mut()?.blocking_since_ms;
         *since_ms = is_blocking.then(|| since_ms.unwrap_or(now_ms));

@@ -69,7 +69,9 @@ pub(super) struct VoteTracker {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct CandidateState {
     votes: VoteTracker,
-    /// The replies to the pre-vote for the next term, which a candidate starts when its election times out; `None` if no such pre-vote runs. Meanwhile the candidate keeps counting late votes of the current term, so a slow election can still succeed.
+    /// The replies to the pre-vote for the next term, which a candidate starts when its election
+    /// times out; `None` if no such pre-vote runs. Meanwhile the candidate keeps counting late
+    /// votes of the current term, so a slow election can still succeed.
     next_pre_votes: Option<VoteTracker>,
 }
 
@@ -77,17 +79,24 @@ pub(super) struct CandidateState {
 /// is reset by contact with a leader and by a new term.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CompetingCandidates {
-    /// True if this server has granted a pre-vote to a better candidate: one with a more up-to-date log, or with an equal log and a preferred priority, election timeout or id. This server then starts no pre-vote of its own to outbid a worse candidate.
+    /// True if this server has granted a pre-vote to a better candidate: one with a more up-to-date
+    /// log, or with an equal log and a preferred priority, election timeout or id. This server then
+    /// starts no pre-vote of its own to outbid a worse candidate.
     has_granted_better: bool,
-    /// True if this server has already abandoned its own pre-vote in favour of a better candidate, to avoid a split vote. It does not do so again, because that candidate may be unable to win, and then no leader would be elected.
+    /// True if this server has already abandoned its own pre-vote in favour of a better candidate,
+    /// to avoid a split vote. It does not do so again, because that candidate may be unable to win,
+    /// and then no leader would be elected.
     pub(super) has_yielded: bool,
-    /// The less preferred candidates (by `leader-priority` and election timeout) whose pre-vote request this server has answered with one of its own, to make them abandon their pre-vote. That is done only once per candidate, which may be the only server able to win.
+    /// The less preferred candidates (by `leader-priority` and election timeout) whose pre-vote
+    /// request this server has answered with one of its own, to make them abandon their pre-vote.
+    /// That is done only once per candidate, which may be the only server able to win.
     challenged: BTreeSet<NodeId>,
 }
 
 impl VoteTracker {
     fn record(&mut self, voter: NodeId, granted: bool) {
-        // If a voter replies twice, for example to a repeated request, its first reply stands. So it is never counted as both granting and rejecting.
+        // If a voter replies twice, for example to a repeated request, its first reply stands. So
+        // it is never counted as both granting and rejecting.
         if granted && !self.rejected.contains(&voter) {
             self.granted.insert(voter);
         } else if !granted && !self.granted.contains(&voter) {
@@ -178,7 +187,9 @@ impl Raft {
     pub(super) fn reset_election_deadline(&mut self) {
         let timing = &self.config.timing;
         let timeout_ms = if self.now_ms < self.fast_election_until_ms {
-            // A refused connection has shown that the leader's process is dead, so there is no leader to wait for. Retry the pre-vote after two round trips instead of a full election timeout.
+            // A refused connection has shown that the leader's process is dead, so there is no
+            // leader to wait for. Retry the pre-vote after two round trips instead of a full
+            // election timeout.
             MIN_RETRY_MS.max(2 * timing.round_trip_ms())
         } else if self.term() == self.startup_term && self.leader_contact_term.is_none() {
             // This server has seen neither a leader nor a new term since it started. A long
@@ -318,7 +329,10 @@ impl Raft {
             self.resolve_competing_pre_vote(from, last);
         }
 
-        // A learner is asked for its vote only by a candidate whose log contains that learner's promotion to voter, so the candidate may need that vote. If the learner must reject it because its own log has a newer term, the learner may be the only server that can win. It then campaigns itself at its next election timeout.
+        // A learner is asked for its vote only by a candidate whose log contains that learner's
+        // promotion to voter, so the candidate may need that vote. If the learner must reject it
+        // because its own log has a newer term, the learner may be the only server that can win. It
+        // then campaigns itself at its next election timeout.
         self.blocks_election |= last.term < self.log.last().term
             && self.log.configuration().learners.contains(&self.config.id);
 
@@ -435,13 +449,21 @@ impl Raft {
         }
     }
 
-    /// Avoids a split vote when this server grants the pre-vote request of `competitor`. If the competitor has the more up-to-date log, or wins the tie-break between equal logs, this server abandons its own pre-vote. Otherwise, if this server is the preferred leader by `leader-priority` and election timeout, it sends the competitor a pre-vote request of its own.
+    /// Avoids a split vote when this server grants the pre-vote request of `competitor`. If the
+    /// competitor has the more up-to-date log, or wins the tie-break between equal logs, this
+    /// server abandons its own pre-vote. Otherwise, if this server is the preferred leader by
+    /// `leader-priority` and election timeout, it sends the competitor a pre-vote request of its
+    /// own.
     fn resolve_competing_pre_vote(&mut self, competitor: NodeId, last: LogPosition) {
         let is_fast_election = self.now_ms < self.fast_election_until_ms;
         if self.is_better_candidate(competitor, last) {
             self.competitors.has_granted_better = true;
 
-            // Abandon this server's own pre-vote in favour of the better candidate, but only once, and keep the election deadline. That candidate may be unable to receive replies and so never win; always giving way to it would leave the cluster without a leader. Giving way in the rapid retries right after a leader's crash does not count as that one time.
+            // Abandon this server's own pre-vote in favour of the better candidate, but only once,
+            // and keep the election deadline. That candidate may be unable to receive replies and
+            // so never win; always giving way to it would leave the cluster without a leader.
+            // Giving way in the rapid retries right after a leader's crash does not count as that
+            // one time.
             if self.pre_votes_mut().is_some() && !self.competitors.has_yielded {
                 self.competitors.has_yielded = !is_fast_election;
                 self.end_pre_vote();
@@ -451,20 +473,27 @@ impl Raft {
         }
 
         if is_fast_election {
-            // After a leader's crash, pre-votes are retried every few round trips. Postpone this server's next one, so that the candidate that it has just supported can finish: that candidate must first persist its vote, possibly behind pending log writes.
+            // After a leader's crash, pre-votes are retried every few round trips. Postpone this
+            // server's next one, so that the candidate that it has just supported can finish: that
+            // candidate must first persist its vote, possibly behind pending log writes.
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
 
-            // Wait longer still if the candidate is preferred as leader, for example by a higher `leader-priority`. It may be at a distant site whose round-trip time has not been measured yet.
+            // Wait longer still if the candidate is preferred as leader, for example by a higher
+            // `leader-priority`. It may be at a distant site whose round-trip time has not been
+            // measured yet.
             if self.preference_over(competitor).is_lt() {
                 self.election_deadline_ms += 2 * self.config.timing.heartbeat_ms();
             }
         }
     }
 
-    /// Sends a pre-vote request to `competitor`, a candidate that is less preferred as leader than this server (by `leader-priority` and election timeout).
+    /// Sends a pre-vote request to `competitor`, a candidate that is less preferred as leader than
+    /// this server (by `leader-priority` and election timeout).
     ///
-    /// The request arrives before this server's grant of the competitor's pre-vote, so the competitor gives way before it can win. This is done only once per competitor, because it may be the only server that is able to win.
+    /// The request arrives before this server's grant of the competitor's pre-vote, so the
+    /// competitor gives way before it can win. This is done only once per competitor, because it
+    /// may be the only server that is able to win.
     fn challenge(&mut self, competitor: NodeId) {
         if !self.competitors.challenged.insert(competitor) {
             return;

@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 
 use crate::types::{Entry, Index};
 
-/// A buffer of log entries that were read back from the disk and still wait to be sent to a follower or applied. It also records whether a read is in progress, so that only one runs at a time.
+/// A buffer of log entries that were read back from the disk and still wait to be sent to a
+/// follower or applied. It also records whether a read is in progress, so that only one runs at a
+/// time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct FetchedEntries {
     entries: VecDeque<Entry>,
@@ -13,7 +15,9 @@ pub(super) struct FetchedEntries {
 }
 
 impl FetchedEntries {
-    /// Returns the buffered log entries from `index` on, and drops the earlier ones, which the caller no longer needs. If the entry at `index` is not buffered, empties the buffer and returns nothing; the caller must then read from the disk again.
+    /// Returns the buffered log entries from `index` on, and drops the earlier ones, which the
+    /// caller no longer needs. If the entry at `index` is not buffered, empties the buffer and
+    /// returns nothing; the caller must then read from the disk again.
     pub(super) fn entries_from(&mut self, index: Index) -> impl Iterator<Item = &Entry> {
         while self.entries.pop_front_if(|entry| entry.index() != index).is_some() {}
         self.entries.iter()

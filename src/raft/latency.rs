@@ -5,14 +5,20 @@
 //! it sends more. It does so only while that server is fast and not overdue, so that the wait adds
 //! no noticeable latency for clients.
 
-/// The highest average latency for storing entries, in µs, at which a server counts as fast. The leader waits for a fast server's acknowledgement, and meanwhile holds back entries for other followers to send them in larger batches.
+/// The highest average latency for storing entries, in µs, at which a server counts as fast. The
+/// leader waits for a fast server's acknowledgement, and meanwhile holds back entries for other
+/// followers to send them in larger batches.
 ///
-/// A local disk on a busy machine needs up to half of this. The margin keeps such a disk from crossing the limit by chance: the leader would then batch less, and the extra writes would make the disk slower still.
+/// A local disk on a busy machine needs up to half of this. The margin keeps such a disk from
+/// crossing the limit by chance: the leader would then batch less, and the extra writes would make
+/// the disk slower still.
 const MAX_FAST_LATENCY_US: u64 = 3_000;
 /// An acknowledgement is overdue after twice the average latency plus this margin.
 const LATE_MARGIN_MS: u64 = 3;
 
-/// The exponential moving average of the time that one server takes to store entries: from sending them to its acknowledgement. The leader uses it to predict whether the next acknowledgement will arrive soon.
+/// The exponential moving average of the time that one server takes to store entries: from sending
+/// them to its acknowledgement. The leader uses it to predict whether the next acknowledgement will
+/// arrive soon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct AckLatency {
     average_us: u64,

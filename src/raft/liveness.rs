@@ -62,7 +62,9 @@ impl Raft {
             progress.record_contact(now_ms);
         } else if self.known_leader() == Some(peer) {
             self.follow_leader(peer);
-            // The leader's heartbeats may be queued behind the long message that is still arriving. Send a heartbeat reply without having received a heartbeat, so that the leader does not step down for lack of contact.
+            // The leader's heartbeats may be queued behind the long message that is still arriving.
+            // Send a heartbeat reply without having received a heartbeat, so that the leader does
+            // not step down for lack of contact.
             self.send(
                 peer,
                 RaftMessage::HeartbeatReply {

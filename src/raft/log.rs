@@ -36,9 +36,11 @@ const MAX_ENTRIES_IN_MEMORY: usize = 512;
 /// The log of one server.
 #[derive(Clone, Debug)]
 pub(super) struct RaftLog {
-    /// The index and term of the last entry that compaction has dropped; the log begins right after it. All entries up to it are committed and covered by the snapshot.
+    /// The index and term of the last entry that compaction has dropped; the log begins right after
+    /// it. All entries up to it are committed and covered by the snapshot.
     base: LogPosition,
-    /// The terms and configurations of the older entries, which are on disk but no longer in memory. They lie between `base` (the last compacted entry) and `in_memory`.
+    /// The terms and configurations of the older entries, which are on disk but no longer in
+    /// memory. They lie between `base` (the last compacted entry) and `in_memory`.
     disk_only: StoredLogSummary,
     /// The newest entries, which follow those that are only on disk. The whole log is contiguous,
     /// and its terms never decrease.
@@ -46,7 +48,9 @@ pub(super) struct RaftLog {
     in_memory_bytes: usize,
     /// Committed entries that were read back from the disk and wait to be applied.
     fetched: FetchedEntries,
-    /// The newest durable snapshot. It covers all compacted entries, and may also cover entries that the log retains for slow followers. It never covers an entry that was not yet handed out to be applied.
+    /// The newest durable snapshot. It covers all compacted entries, and may also cover entries
+    /// that the log retains for slow followers. It never covers an entry that was not yet handed
+    /// out to be applied.
     snapshot: SnapshotMeta,
     /// The commit index: a majority has stored the entries up to it, and they never change. It
     /// never falls and never exceeds the last index.
@@ -55,7 +59,8 @@ pub(super) struct RaftLog {
     /// entry is returned once. It never exceeds the commit index or the last index submitted to the
     /// disk.
     applying: Index,
-    /// The last entry that was handed to the caller to be written to disk; the write may not have finished. The next Ready contains the entries after it. Truncation lowers it.
+    /// The last entry that was handed to the caller to be written to disk; the write may not have
+    /// finished. The next Ready contains the entries after it. Truncation lowers it.
     submitted: Index,
     /// The configurations with their indexes, oldest first. The first is committed, so truncation
     /// never removes it. The last is active, because a configuration takes effect when it is
@@ -109,12 +114,14 @@ impl RaftLog {
         log
     }
 
-    /// Returns the index and term of the last entry. If the log is empty, returns those of the last compacted entry.
+    /// Returns the index and term of the last entry. If the log is empty, returns those of the last
+    /// compacted entry.
     pub(super) fn last(&self) -> LogPosition {
         self.in_memory.back().map_or(self.last_disk_only(), LogPosition::from)
     }
 
-    /// Returns whether the entry at `index` is in the log but not in memory, so that it must be read from the disk before it can be sent or applied.
+    /// Returns whether the entry at `index` is in the log but not in memory, so that it must be
+    /// read from the disk before it can be sent or applied.
     pub(super) fn is_disk_only(&self, index: Index) -> bool {
         index > self.base.index && index <= self.last_disk_only().index
     }
@@ -186,9 +193,12 @@ impl RaftLog {
         self.position(position.index) == Some(position)
     }
 
-    /// Returns the last entry whose index and term are both at most those of `limit`, or the last compacted entry if there is none. When their logs conflict, leader and follower use it to skip back over whole terms instead of single entries (§5.3).
+    /// Returns the last entry whose index and term are both at most those of `limit`, or the last
+    /// compacted entry if there is none. When their logs conflict, leader and follower use it to
+    /// skip back over whole terms instead of single entries (§5.3).
     pub(super) fn find_conflict_by_term(&self, limit: LogPosition) -> LogPosition {
-        // Terms never decrease along the log, so a binary search finds the last entry whose term is at most `limit.term`.
+        // Terms never decrease along the log, so a binary search finds the last entry whose term is
+        // at most `limit.term`.
         let position = |index| self.position(Index(index)).expect("it lies in the log");
         let mut low = self.base.index.0;
         let mut high = limit.index.min(self.last_index()).0 + 1;
@@ -272,7 +282,9 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the next committed entries to apply, up to `max_bytes`; each entry is returned only once. `limit` decides whether they may go beyond `durable`, the index up to which this server's own log is on disk.
+    /// Returns the next committed entries to apply, up to `max_bytes`; each entry is returned only
+    /// once. `limit` decides whether they may go beyond `durable`, the index up to which this
+    /// server's own log is on disk.
     pub(super) fn take_committed(
         &mut self,
         limit: ApplyLimit,
@@ -305,7 +317,9 @@ impl RaftLog {
         entries
     }
 
-    /// Returns the index from which the caller must read log entries from the disk, if the next entry to apply is not in memory. Returns `None` if no read is needed or one is already in progress.
+    /// Returns the index from which the caller must read log entries from the disk, if the next
+    /// entry to apply is not in memory. Returns `None` if no read is needed or one is already in
+    /// progress.
     pub(super) fn begin_read(&mut self) -> Option<Index> {
         let next = self.applying.next();
         (self.is_disk_only(next) && self.fetched.begin_read(next)).then_some(next)
@@ -399,7 +413,8 @@ impl RaftLog {
         self.configurations.last().expect("the first configuration is never dropped")
     }
 
-    /// Returns the index and term of the entry just before the first one in memory: the last entry that is only on disk, or else the last compacted entry.
+    /// Returns the index and term of the entry just before the first one in memory: the last entry
+    /// that is only on disk, or else the last compacted entry.
     fn last_disk_only(&self) -> LogPosition {
         self.disk_only.last().map_or(self.base, |(index, term)| LogPosition { index, term })
     }

@@ -131,7 +131,9 @@ impl Raft {
             leader.progress.entry(peer).or_insert_with(|| Progress::new(index, self.now_ms));
         }
 
-        // Pending ReadIndex requests wait for heartbeat replies from a majority. The new configuration changes who forms a majority, so the replies that have already arrived may now confirm them.
+        // Pending ReadIndex requests wait for heartbeat replies from a majority. The new
+        // configuration changes who forms a majority, so the replies that have already arrived may
+        // now confirm them.
         self.finish_read_rounds();
         index
     }

@@ -115,7 +115,8 @@ pub enum RaftMessage {
     ReadIndex {
         /// The follower's term.
         term: Term,
-        /// Identifies the follower's batch of reads. The leader repeats it in the reply, so that the follower can tell which reads are confirmed.
+        /// Identifies the follower's batch of reads. The leader repeats it in the reply, so that
+        /// the follower can tell which reads are confirmed.
         batch: u64,
     },
     /// Answers a `ReadIndex` once a majority has confirmed that the sender is still the leader.
@@ -124,7 +125,8 @@ pub enum RaftMessage {
         term: Term,
         /// The id of the follower's batch of reads, copied from the `ReadIndex` request.
         batch: u64,
-        /// The read index: once the follower has applied it, it may serve the linearizable reads that it asked about.
+        /// The read index: once the follower has applied it, it may serve the linearizable reads
+        /// that it asked about.
         index: Index,
     },
     /// Makes the target of a leadership transfer campaign at once (thesis §3.10).
@@ -163,7 +165,9 @@ pub enum RaftMessage {
 }
 
 impl RaftMessage {
-    /// The special round number of a heartbeat that tests whether entries reach a follower. Unlike normal heartbeats, it is sent on the same connection as the entries and behind them, so its reply proves that they arrived. That reply confirms no ReadIndex request.
+    /// The special round number of a heartbeat that tests whether entries reach a follower. Unlike
+    /// normal heartbeats, it is sent on the same connection as the entries and behind them, so its
+    /// reply proves that they arrived. That reply confirms no ReadIndex request.
     pub(super) const DELIVERY_CHECK_ROUND: u64 = 0;
 
     /// Returns the term that the message carries.

@@ -144,17 +144,22 @@ pub struct Raft {
     leader_contact_ms: u64,
     /// The term of the last message from a leader; `None` if there has been none since the start.
     leader_contact_term: Option<Term>,
-    /// Until this time, a failed pre-vote is retried after about two round trips instead of an election timeout, to replace a crashed leader quickly. It is set when a connection to the leader is refused, which shows that its process is dead.
+    /// Until this time, a failed pre-vote is retried after about two round trips instead of an
+    /// election timeout, to replace a crashed leader quickly. It is set when a connection to the
+    /// leader is refused, which shows that its process is dead.
     fast_election_until_ms: u64,
     /// The time at which this server voted for another server. It is cleared by contact with a
     /// leader and by a new term. For a while after voting, this server grants no pre-vote, so that
     /// the election can finish.
     voted_at_ms: Option<u64>,
-    /// The term that this server recovered from its disk when it started. While it is still in this term and has heard from no leader, its election timeout is capped, so that the first election is not delayed.
+    /// The term that this server recovered from its disk when it started. While it is still in this
+    /// term and has heard from no leader, its election timeout is capped, so that the first
+    /// election is not delayed.
     startup_term: Term,
     /// The time at which a server that is not the leader starts a new pre-vote.
     election_deadline_ms: u64,
-    /// Before this time, the server takes no part in elections: it starts no pre-vote, and grants neither votes nor pre-votes. The caller sets it with `abstain_until`.
+    /// Before this time, the server takes no part in elections: it starts no pre-vote, and grants
+    /// neither votes nor pre-votes. The caller sets it with `abstain_until`.
     abstains_until_ms: u64,
     /// True if this server is a learner and has rejected a pre-vote because its own log has a newer
     /// term. The candidate may be unable to win without that vote, so this learner campaigns at its
@@ -197,7 +202,8 @@ struct LeaderState {
     /// committed by counting replicas (§5.4.2). Until this entry commits, the leader's commit index
     /// may be lower than that of the previous leader.
     term_start: Index,
-    /// The entries up to this index are both committed and durable on this server. Those after it make up `pending_entry_bytes`, which limits new proposals.
+    /// The entries up to this index are both committed and durable on this server. Those after it
+    /// make up `pending_entry_bytes`, which limits new proposals.
     durable_commit: Index,
     /// The total size of the entries that are uncommitted or not yet durable on this server.
     /// Proposals are rejected when it would exceed [`MAX_PENDING_ENTRY_BYTES`].
@@ -371,7 +377,10 @@ impl Raft {
         self.forward_reads();
         self.replicate();
 
-        // Collect the entries to apply before marking the new entries as submitted to the disk, so that no entry is first written and applied by the same Ready. The caller may allow applying entries that are not durable yet, but it decided that before it saw the new entries.
+        // Collect the entries to apply before marking the new entries as submitted to the disk, so
+        // that no entry is first written and applied by the same Ready. The caller may allow
+        // applying entries that are not durable yet, but it decided that before it saw the new
+        // entries.
         self.collect_committed();
         self.outbox.entries = self.log.take_unsubmitted();
         if self.hard_state != self.submitted_hard_state {
@@ -396,7 +405,8 @@ impl Raft {
     /// apply are not in memory.
     fn collect_committed(&mut self) {
         if self.is_installing() {
-            // A snapshot from the leader is about to replace the state machine's contents, so hand out no entries to apply until it is installed.
+            // A snapshot from the leader is about to replace the state machine's contents, so hand
+            // out no entries to apply until it is installed.
             return;
         }
 
@@ -408,7 +418,9 @@ impl Raft {
         }
     }
 
-    /// Sets which committed entries later Readys may return to be applied: none, only those that are durable on this server, or also those that it is still writing. The initial limit is [`ApplyLimit::Durable`].
+    /// Sets which committed entries later Readys may return to be applied: none, only those that
+    /// are durable on this server, or also those that it is still writing. The initial limit is
+    /// [`ApplyLimit::Durable`].
     pub fn set_apply_limit(&mut self, limit: ApplyLimit) {
         self.apply_limit = limit;
     }

@@ -42,9 +42,13 @@ pub(super) struct Progress {
     match_index: Index,
     /// The next entry to send. In `Probe` and `Replicate`, it is always greater than `match_index`.
     next_index: Index,
-    /// The highest commit index sent to the follower since pipelined replication (`Replicate`) began. If the leader's commit index passes it and no append is due, the follower needs a separate message.
+    /// The highest commit index sent to the follower since pipelined replication (`Replicate`)
+    /// began. If the leader's commit index passes it and no append is due, the follower needs a
+    /// separate message.
     sent_commit: Index,
-    /// The time at which a higher commit index was last sent to the follower. If no client of the follower is waiting, a message that carries only the next commit index is held back until `MAX_LAZY_DELAY_MS` after this.
+    /// The time at which a higher commit index was last sent to the follower. If no client of the
+    /// follower is waiting, a message that carries only the next commit index is held back until
+    /// `MAX_LAZY_DELAY_MS` after this.
     sent_commit_ms: u64,
     /// True if the follower has reported that none of its clients watches keys, so none would
     /// notice a late commit. The leader may then delay entries and the commit index briefly, to
@@ -57,15 +61,23 @@ pub(super) struct Progress {
     /// follower has recently served linearizable reads, and each such read must wait for all
     /// committed entries.
     pub(super) reads_until_ms: u64,
-    /// The time since which the leader has held back new entries for this follower, to send them in one larger append; `None` if none are held back. The leader does that for at most `MAX_LAZY_DELAY_MS`, and only while it can commit without this follower.
+    /// The time since which the leader has held back new entries for this follower, to send them in
+    /// one larger append; `None` if none are held back. The leader does that for at most
+    /// `MAX_LAZY_DELAY_MS`, and only while it can commit without this follower.
     deferred_since_ms: Option<u64>,
     /// The moving average of the time that the follower takes to acknowledge an append.
     pub(super) latency: AckLatency,
-    /// How long the follower took to acknowledge its last acknowledged append. If the next one takes more than about twice as long, the leader suspects that the follower's disk has stalled.
+    /// How long the follower took to acknowledge its last acknowledged append. If the next one
+    /// takes more than about twice as long, the leader suspects that the follower's disk has
+    /// stalled.
     last_append_took_ms: u64,
-    /// How long entries or snapshot chunks have been in flight to the follower without any sign that they arrive. A reconnect does not reset it. If it exceeds the limit for so many followers that no majority remains, the leader steps down, because it cannot commit.
+    /// How long entries or snapshot chunks have been in flight to the follower without any sign
+    /// that they arrive. A reconnect does not reset it. If it exceeds the limit for so many
+    /// followers that no majority remains, the leader steps down, because it cannot commit.
     pub(super) undelivered_ms: u64,
-    /// The time at which a connection to or from the follower last broke or was replaced. Time before it is ignored when the leader compares its own disk's speed with the followers', since a disconnected follower cannot store entries.
+    /// The time at which a connection to or from the follower last broke or was replaced. Time
+    /// before it is ignored when the leader compares its own disk's speed with the followers',
+    /// since a disconnected follower cannot store entries.
     pub(super) link_reset_ms: u64,
     /// Entries that were read back from the disk for this follower, and are not sent yet.
     fetched: FetchedEntries,
@@ -80,7 +92,9 @@ pub(super) struct Progress {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum ReplicationState {
     Probe {
-        /// In `Probe`, the leader sends one append at a time to find where the logs match. This is the time at which the unanswered one was sent, or `None` if the next may be sent at once.
+        /// In `Probe`, the leader sends one append at a time to find where the logs match. This is
+        /// the time at which the unanswered one was sent, or `None` if the next may be sent at
+        /// once.
         sent_ms: Option<u64>,
     },
     Replicate(AppendPipeline),
@@ -93,7 +107,10 @@ struct AppendPipeline {
     inflight: VecDeque<InflightAppend>,
     /// The total size of the entries in flight.
     bytes: usize,
-    /// The time of the latest of these events: an acknowledgement, an append sent while none was in flight, or a check for lost appends. If appends are unacknowledged a heartbeat interval later, the leader sends an empty append, which the follower rejects if an earlier one was lost.
+    /// The time of the latest of these events: an acknowledgement, an append sent while none was in
+    /// flight, or a check for lost appends. If appends are unacknowledged a heartbeat interval
+    /// later, the leader sends an empty append, which the follower rejects if an earlier one was
+    /// lost.
     last_progress_ms: u64,
 }
 
@@ -167,7 +184,9 @@ impl Progress {
         self.latency.is_timely(pipeline.oldest_ms(), now_ms).then_some(self.next_index.prev())
     }
 
-    /// Holds back new entries for this follower, so that they go out in one larger append, if none of the follower's clients is watching or waiting for them. Returns true if the caller should not send them yet. After `MAX_LAZY_DELAY_MS`, it returns false.
+    /// Holds back new entries for this follower, so that they go out in one larger append, if none
+    /// of the follower's clients is watching or waiting for them. Returns true if the caller should
+    /// not send them yet. After `MAX_LAZY_DELAY_MS`, it returns false.
     pub(super) fn try_defer_entries(&mut self, log: &RaftLog, now_ms: u64) -> bool {
         let may_defer = self.may_delay_messages()
             && now_ms >= self.reads_until_ms
@@ -178,7 +197,9 @@ impl Progress {
         self.deferred_since_ms.is_some_and(|since_ms| now_ms < since_ms + MAX_LAZY_DELAY_MS)
     }
 
-    /// Returns whether pipelined appends or snapshot chunks were sent on the current connection and are not acknowledged yet. While they are, the leader checks that its data actually reaches the follower.
+    /// Returns whether pipelined appends or snapshot chunks were sent on the current connection and
+    /// are not acknowledged yet. While they are, the leader checks that its data actually reaches
+    /// the follower.
     pub(super) fn is_sending(&self) -> bool {
         match &self.state {
             ReplicationState::Probe { .. } => false,
@@ -196,13 +217,16 @@ impl Progress {
         pipeline.oldest_ms().is_some_and(|sent_ms| now_ms >= sent_ms + limit_ms)
     }
 
-    /// Returns whether the follower keeps up with the log: the leader pipelines appends to it, and has either sent it all committed entries or is only holding them back briefly to batch them.
+    /// Returns whether the follower keeps up with the log: the leader pipelines appends to it, and
+    /// has either sent it all committed entries or is only holding them back briefly to batch them.
     pub(super) fn is_caught_up(&self, log: &RaftLog) -> bool {
         matches!(self.state, ReplicationState::Replicate(_))
             && (self.is_deferred() || log.commit() < self.next_index)
     }
 
-    /// Returns whether the follower is waiting for the leader to read old entries or a snapshot from the leader's disk. If that disk has stalled, such a follower counts as evidence that the leader should step down.
+    /// Returns whether the follower is waiting for the leader to read old entries or a snapshot
+    /// from the leader's disk. If that disk has stalled, such a follower counts as evidence that
+    /// the leader should step down.
     pub(super) fn needs_disk(&self, log: &RaftLog) -> bool {
         match &self.state {
             ReplicationState::Probe { .. } => false,
@@ -222,7 +246,9 @@ impl Progress {
     pub(super) fn deadline_ms(&self, log: &RaftLog) -> Option<u64> {
         match self.deferred_since_ms {
             Some(since_ms) => Some(since_ms + MAX_LAZY_DELAY_MS),
-            // Some entries are still unsent, because they wait for an acknowledgement to free the in-flight window, or for a disk read. No timer is needed: the append that sends them will also carry the commit index.
+            // Some entries are still unsent, because they wait for an acknowledgement to free the
+            // in-flight window, or for a disk read. No timer is needed: the append that sends them
+            // will also carry the commit index.
             None if self.next_index <= log.last_index() => None,
             None => {
                 self.commit_notification_ms(log).or_else(|| self.early_commit_notification_ms(log))
@@ -345,12 +371,16 @@ impl Progress {
         None
     }
 
-    /// Returns whether the leader may briefly hold back entries and the commit index for this follower, to send fewer messages. It may if no client would notice: none watches keys on the follower, and none waits there for a commit index that was not sent yet.
+    /// Returns whether the leader may briefly hold back entries and the commit index for this
+    /// follower, to send fewer messages. It may if no client would notice: none watches keys on the
+    /// follower, and none waits there for a commit index that was not sent yet.
     fn may_delay_messages(&self) -> bool {
         self.allows_lazy_commit && self.awaited_index <= self.sent_commit
     }
 
-    /// Returns a message that tells the follower the new commit index, if one is due now. Only called when there are no entries left to send, whose append would otherwise carry that index.
+    /// Returns a message that tells the follower the new commit index, if one is due now. Only
+    /// called when there are no entries left to send, whose append would otherwise carry that
+    /// index.
     fn next_commit_notification(
         &mut self,
         log: &RaftLog,
@@ -368,7 +398,9 @@ impl Progress {
         }
     }
 
-    /// Returns the time at which to send the follower a `Commit` message, which tells it that entries it has acknowledged are now committed. That is 0 (at once), or slightly later if none of its clients is waiting. Returns `None` if there is no new commit index to send.
+    /// Returns the time at which to send the follower a `Commit` message, which tells it that
+    /// entries it has acknowledged are now committed. That is 0 (at once), or slightly later if
+    /// none of its clients is waiting. Returns `None` if there is no new commit index to send.
     fn commit_notification_ms(&self, log: &RaftLog) -> Option<u64> {
         let is_needed = matches!(self.state, ReplicationState::Replicate(_))
             && log.commit().min(self.match_index) > self.sent_commit;
@@ -437,7 +469,9 @@ impl Progress {
             return;
         }
 
-        // `hint` is the last entry at which the follower's log can match the leader's. If the leader has compacted that entry, keep its index anyway: the next attempt to append from there will start a snapshot transfer.
+        // `hint` is the last entry at which the follower's log can match the leader's. If the
+        // leader has compacted that entry, keep its index anyway: the next attempt to append from
+        // there will start a snapshot transfer.
         let last_possible_match = if hint.index < log.first_index().prev() {
             hint.index
         } else {
@@ -460,7 +494,10 @@ impl Progress {
         match &mut self.state {
             ReplicationState::Probe { sent_ms } => {
                 sent_ms.take_if(|sent_ms| has_elapsed(*sent_ms, config.timing.heartbeat_ms()))?;
-                // The append that tests where the logs match is unanswered, so send it again, but without entries. The first one may not be lost but still be crossing a slow link, or waiting for a slow or full disk, and a second copy of the entries would add to that load.
+                // The append that tests where the logs match is unanswered, so send it again, but
+                // without entries. The first one may not be lost but still be crossing a slow link,
+                // or waiting for a slow or full disk, and a second copy of the entries would add to
+                // that load.
                 Some(self.send_probe(log, None, now_ms))
             }
             ReplicationState::Replicate(pipeline) => {
@@ -483,7 +520,10 @@ impl Progress {
     pub(super) fn on_link_broken(&mut self, log: &RaftLog, now_ms: u64) {
         self.allows_lazy_commit = false;
         match &mut self.state {
-            // After a broken link, the leader normally resumes right after the follower's match index. Here that index is already compacted, for example because a new leader starts it at 0. Resuming there would start a needless snapshot transfer, so retry at the current `next_index`.
+            // After a broken link, the leader normally resumes right after the follower's match
+            // index. Here that index is already compacted, for example because a new leader starts
+            // it at 0. Resuming there would start a needless snapshot transfer, so retry at the
+            // current `next_index`.
             ReplicationState::Probe { sent_ms } if log.position(self.match_index).is_none() => {
                 *sent_ms = Some(now_ms);
             }
@@ -494,7 +534,9 @@ impl Progress {
         }
     }
 
-    /// Returns the state of the snapshot transfer to this follower, if it is waiting for the disk read of the chunk at `offset` of the snapshot `meta`. `None` means that the read is outdated, and its result must be dropped.
+    /// Returns the state of the snapshot transfer to this follower, if it is waiting for the disk
+    /// read of the chunk at `offset` of the snapshot `meta`. `None` means that the read is
+    /// outdated, and its result must be dropped.
     pub(super) fn transfer_awaiting_read(
         &mut self,
         meta: &SnapshotMeta,
@@ -534,7 +576,9 @@ impl Progress {
         transfer.next_read()
     }
 
-    /// Enters `Probe`, in which the leader sends one append at a time, starting at `next_index`, to find where the logs match. If `sent_ms` is `None`, the first append goes out at once. Otherwise it waits for a heartbeat reply at least one heartbeat interval after that time.
+    /// Enters `Probe`, in which the leader sends one append at a time, starting at `next_index`, to
+    /// find where the logs match. If `sent_ms` is `None`, the first append goes out at once.
+    /// Otherwise it waits for a heartbeat reply at least one heartbeat interval after that time.
     fn become_probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
         self.next_index = next_index.max(self.match_index.next());
         self.sent_commit = Index(0);
@@ -585,7 +629,8 @@ impl Progress {
 }
 
 impl AppendPipeline {
-    /// Returns the leading `entries` that fit into the next append. Returns `None` if there are none, or if the follower already has the maximum number or size of unacknowledged appends.
+    /// Returns the leading `entries` that fit into the next append. Returns `None` if there are
+    /// none, or if the follower already has the maximum number or size of unacknowledged appends.
     fn next_batch<'a>(
         &self,
         entries: impl Iterator<Item = &'a Entry>,

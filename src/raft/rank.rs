@@ -16,7 +16,9 @@ use super::progress::Progress;
 use super::{Raft, RaftRole};
 use crate::types::NodeId;
 
-/// When the leader chooses a successor for a leadership transfer, it prefers voters that have caught up with its log. A voter counts as such only if it has responded within this many heartbeat intervals.
+/// When the leader chooses a successor for a leadership transfer, it prefers voters that have
+/// caught up with its log. A voter counts as such only if it has responded within this many
+/// heartbeat intervals.
 const RECENT_HEARTBEATS: u64 = 3;
 
 /// The health and the settings by which a voter is chosen as leader.
@@ -32,7 +34,8 @@ pub struct LeaderRank {
 }
 
 impl LeaderRank {
-    /// Returns a sort key by which the greater voter is the preferred leader: a higher `leader-priority` wins, and then a shorter election timeout.
+    /// Returns a sort key by which the greater voter is the preferred leader: a higher
+    /// `leader-priority` wins, and then a shorter election timeout.
     fn preference(self) -> (u64, Option<Reverse<u64>>) {
         (self.priority, self.election_ms.map(Reverse))
     }
@@ -45,7 +48,8 @@ pub enum LeaderHealth {
     Leaving,
     /// The voter is shutting down.
     Stopping,
-    /// The voter's disk is full, or the connection to it is down. A leadership transfer prefers even a voter with a slow disk.
+    /// The voter's disk is full, or the connection to it is down. A leadership transfer prefers
+    /// even a voter with a slow disk.
     Degraded,
     /// The voter's disk is slow.
     SlowDisk,
@@ -87,7 +91,9 @@ impl Raft {
             let has_caught_up = Some(progress.match_index()) >= self.earlier_commit()
                 && ms_since_contact(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
 
-            // The sort key for choosing the next leader, most important criterion first. The first field ranks a voter with a slow disk equal to a healthy one, so that having caught up with the log matters more than disk speed.
+            // The sort key for choosing the next leader, most important criterion first. The first
+            // field ranks a voter with a slow disk equal to a healthy one, so that having caught up
+            // with the log matters more than disk speed.
             (
                 rank.health.min(LeaderHealth::SlowDisk),
                 has_caught_up,

@@ -42,7 +42,9 @@ use super::spacing::BatchSpacing;
 use super::{Raft, RaftRole};
 use crate::types::{Index, NodeId};
 
-/// The leader confirms linearizable reads with a round of heartbeats. Up to this many rounds may be in flight without delay. Beyond that, the next round waits about a millisecond, so that more reads share it.
+/// The leader confirms linearizable reads with a round of heartbeats. Up to this many rounds may be
+/// in flight without delay. Beyond that, the next round waits about a millisecond, so that more
+/// reads share it.
 const MAX_UNPACED_ROUNDS: usize = 2;
 
 /// The reason why a ReadIndex request was rejected.
@@ -59,30 +61,40 @@ pub enum ReadIndexError {
 /// The leader's unconfirmed reads.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadRounds {
-    /// The sequence number that heartbeats currently carry and their replies repeat, so that a reply confirms only reads that began before its heartbeat. It rises with each periodic heartbeat, and with each round of heartbeats sent for reads.
+    /// The sequence number that heartbeats currently carry and their replies repeat, so that a
+    /// reply confirms only reads that began before its heartbeat. It rises with each periodic
+    /// heartbeat, and with each round of heartbeats sent for reads.
     latest_round: u64,
-    /// The highest heartbeat sequence number that a majority has answered. The reads that waited for this or an earlier round of heartbeats may be served.
+    /// The highest heartbeat sequence number that a majority has answered. The reads that waited
+    /// for this or an earlier round of heartbeats may be served.
     confirmed: u64,
-    /// The followers that were first to answer the last round of heartbeats that a majority confirmed. To save messages, the next round for reads goes only to them, if they still form a majority with the leader.
+    /// The followers that were first to answer the last round of heartbeats that a majority
+    /// confirmed. To save messages, the next round for reads goes only to them, if they still form
+    /// a majority with the leader.
     fastest_peers: Vec<NodeId>,
-    /// The rounds of heartbeats that were sent to confirm linearizable reads and that a majority has not answered yet, oldest first.
+    /// The rounds of heartbeats that were sent to confirm linearizable reads and that a majority
+    /// has not answered yet, oldest first.
     in_flight: VecDeque<ReadRound>,
     spacing: BatchSpacing,
-    /// The reads for which no heartbeats were sent yet. The next round of heartbeats confirms all of them together.
+    /// The reads for which no heartbeats were sent yet. The next round of heartbeats confirms all
+    /// of them together.
     waiting: Vec<ReadOrigin>,
-    /// The number of unconfirmed ReadIndex requests in `in_flight` and `waiting`. New ones are rejected once it reaches [`MAX_PENDING_READS`].
+    /// The number of unconfirmed ReadIndex requests in `in_flight` and `waiting`. New ones are
+    /// rejected once it reaches [`MAX_PENDING_READS`].
     count: usize,
 }
 
 #[derive(Clone, Debug)]
 struct ReadRound {
     number: u64,
-    /// The read index of these reads: the leader's commit index when it sent the heartbeats that confirm them.
+    /// The read index of these reads: the leader's commit index when it sent the heartbeats that
+    /// confirm them.
     index: Index,
     origins: Vec<ReadOrigin>,
 }
 
-/// The requester of a read index, to which the leader returns it: a local caller, or a follower that has asked on behalf of a batch of its own reads.
+/// The requester of a read index, to which the leader returns it: a local caller, or a follower
+/// that has asked on behalf of a batch of its own reads.
 #[derive(Clone, Copy, Debug)]
 enum ReadOrigin {
     Local { context: u64 },
@@ -92,13 +104,17 @@ enum ReadOrigin {
 /// The reads that a follower forwards to the leader.
 #[derive(Clone, Debug)]
 pub(super) struct ForwardedReads {
-    /// The id of this follower's next `ReadIndex` request to the leader. One request covers a batch of reads, and the reply repeats its id.
+    /// The id of this follower's next `ReadIndex` request to the leader. One request covers a batch
+    /// of reads, and the reply repeats its id.
     next_batch: u64,
-    /// The batches of reads for which a `ReadIndex` request was sent to the leader and is not answered yet, oldest first.
+    /// The batches of reads for which a `ReadIndex` request was sent to the leader and is not
+    /// answered yet, oldest first.
     sent: VecDeque<ForwardedReadBatch>,
-    /// The reads that this follower has not asked the leader about yet; its next `ReadIndex` request covers all of them. Each is stored as the id that the caller gave it.
+    /// The reads that this follower has not asked the leader about yet; its next `ReadIndex`
+    /// request covers all of them. Each is stored as the id that the caller gave it.
     waiting: Vec<u64>,
-    /// The number of unconfirmed reads in `sent` and `waiting`. New reads are rejected once it reaches [`MAX_PENDING_READS`].
+    /// The number of unconfirmed reads in `sent` and `waiting`. New reads are rejected once it
+    /// reaches [`MAX_PENDING_READS`].
     count: usize,
 }
 
@@ -127,7 +143,9 @@ impl Raft {
         }
     }
 
-    /// Sends a round of heartbeats to confirm the waiting linearizable reads. Does nothing until the leader has committed an entry of its own term. If several rounds are already in flight, the new one may be postponed briefly, so that more reads share it.
+    /// Sends a round of heartbeats to confirm the waiting linearizable reads. Does nothing until
+    /// the leader has committed an entry of its own term. If several rounds are already in flight,
+    /// the new one may be postponed briefly, so that more reads share it.
     pub(super) fn start_read_round(&mut self) {
         let Some(index) = self.readable_commit() else { return };
         let RaftRole::Leader(leader) = &mut self.role else { return };
@@ -153,7 +171,8 @@ impl Raft {
         });
         let confirmed = confirmed.unwrap_or(0).min(leader.reads.latest_round);
 
-        // Remember the followers whose heartbeat replies completed the majority. The next heartbeats for reads go only to them, which saves messages.
+        // Remember the followers whose heartbeat replies completed the majority. The next
+        // heartbeats for reads go only to them, which saves messages.
         let has_advanced = leader.reads.confirmed < confirmed;
         leader.reads.confirmed = confirmed;
         if has_advanced {
@@ -193,7 +212,9 @@ impl Raft {
                 self.outbox.read_states.push(ReadState { context, result: Ok(index) });
             }
             ReadOrigin::Follower { id, batch } => {
-                // The leader may hold back entries and the commit index for an idle follower, to batch them. Stop doing that for a while: this follower must apply `index` before it can serve its reads, and more reads are likely to follow.
+                // The leader may hold back entries and the commit index for an idle follower, to
+                // batch them. Stop doing that for a while: this follower must apply `index` before
+                // it can serve its reads, and more reads are likely to follow.
                 self.await_commit(id, index);
                 let until_ms = self.now_ms + self.config.timing.heartbeat_ms();
                 if let Some(progress) = self.progress_of(id) {
@@ -251,22 +272,28 @@ impl Raft {
 }
 
 impl ReadRounds {
-    /// Returns the sequence number that heartbeats currently carry. Replies repeat it, which shows which linearizable reads they confirm.
+    /// Returns the sequence number that heartbeats currently carry. Replies repeat it, which shows
+    /// which linearizable reads they confirm.
     pub(super) fn round(&self) -> u64 {
         self.latest_round
     }
 
-    /// Returns the time after `now_ms` at which to send the heartbeats that confirm the waiting reads, if they were postponed so that more reads share them. Returns `u64::MAX` if no timer is needed.
+    /// Returns the time after `now_ms` at which to send the heartbeats that confirm the waiting
+    /// reads, if they were postponed so that more reads share them. Returns `u64::MAX` if no timer
+    /// is needed.
     pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.spacing.deadline_ms(now_ms)
     }
 
-    /// Forgets which followers answered heartbeats first, so that the next heartbeats for reads go to all followers instead of only to those. Called when a link breaks, because one of them may now be unreachable.
+    /// Forgets which followers answered heartbeats first, so that the next heartbeats for reads go
+    /// to all followers instead of only to those. Called when a link breaks, because one of them
+    /// may now be unreachable.
     pub(super) fn reset_fastest_peers(&mut self) {
         self.fastest_peers.clear();
     }
 
-    /// Advances the sequence number for the next periodic heartbeat, so that replies to it can be told from replies to earlier heartbeats.
+    /// Advances the sequence number for the next periodic heartbeat, so that replies to it can be
+    /// told from replies to earlier heartbeats.
     pub(super) fn next_heartbeat(&mut self) {
         self.latest_round += 1;
     }
@@ -292,7 +319,9 @@ impl ReadRounds {
         Ok(())
     }
 
-    /// Groups the waiting reads into a new round of heartbeats, with `commit` as their read index. Returns true if the caller must now send those heartbeats, or false if no reads wait or the round is postponed to collect more.
+    /// Groups the waiting reads into a new round of heartbeats, with `commit` as their read index.
+    /// Returns true if the caller must now send those heartbeats, or false if no reads wait or the
+    /// round is postponed to collect more.
     fn start(&mut self, commit: Index, now_ms: u64) -> bool {
         if self.waiting.is_empty()
             || !self.spacing.try_send(self.in_flight.len(), MAX_UNPACED_ROUNDS, now_ms)
@@ -306,7 +335,8 @@ impl ReadRounds {
         true
     }
 
-    /// Removes the reads whose round of heartbeats has a sequence number up to `confirmed`, the highest that a majority has answered. Returns the requester and the read index of each.
+    /// Removes the reads whose round of heartbeats has a sequence number up to `confirmed`, the
+    /// highest that a majority has answered. Returns the requester and the read index of each.
     fn finish(&mut self, confirmed: u64) -> Vec<(ReadOrigin, Index)> {
         let mut finished = Vec::new();
         while let Some(round) = self.in_flight.pop_front_if(|round| round.number <= confirmed) {
@@ -318,7 +348,8 @@ impl ReadRounds {
 }
 
 impl ForwardedReads {
-    /// Creates an empty queue whose first `ReadIndex` request gets the id `first_batch`. That id is random, so that a late reply to a request from before a restart matches nothing.
+    /// Creates an empty queue whose first `ReadIndex` request gets the id `first_batch`. That id is
+    /// random, so that a late reply to a request from before a restart matches nothing.
     pub(super) fn new(first_batch: u64) -> ForwardedReads {
         ForwardedReads {
             next_batch: first_batch,
@@ -328,7 +359,8 @@ impl ForwardedReads {
         }
     }
 
-    /// Returns the time at which the oldest unanswered `ReadIndex` request to the leader times out, and its reads fail.
+    /// Returns the time at which the oldest unanswered `ReadIndex` request to the leader times out,
+    /// and its reads fail.
     pub(super) fn expiry_ms(&self, timeout_ms: u64) -> Option<u64> {
         self.sent.front().map(|oldest| oldest.sent_ms.saturating_add(timeout_ms))
     }
@@ -351,7 +383,8 @@ impl ForwardedReads {
         Ok(())
     }
 
-    /// Groups all waiting reads into one `ReadIndex` request. Returns the id with which the caller must send it to the leader, or `None` if no reads wait.
+    /// Groups all waiting reads into one `ReadIndex` request. Returns the id with which the caller
+    /// must send it to the leader, or `None` if no reads wait.
     fn start_batch(&mut self, now_ms: u64) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
@@ -363,7 +396,9 @@ impl ForwardedReads {
         Some(number)
     }
 
-    /// Removes the `ReadIndex` request with the id `number`, once it is answered or has timed out. Returns the caller's ids of the reads that it covers, or nothing if that request is no longer pending.
+    /// Removes the `ReadIndex` request with the id `number`, once it is answered or has timed out.
+    /// Returns the caller's ids of the reads that it covers, or nothing if that request is no
+    /// longer pending.
     fn take_batch(&mut self, number: u64) -> Vec<u64> {
         let position = self.sent.iter().position(|batch| batch.number == number);
         let contexts =

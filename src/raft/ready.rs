@@ -55,16 +55,23 @@ pub struct Ready {
     pub step_down: Option<StepDownReason>,
 }
 
-/// Selects which committed entries a [`Ready`] may return to be applied. The caller uses it to pause applying, or to apply entries before its own slow disk has stored them.
+/// Selects which committed entries a [`Ready`] may return to be applied. The caller uses it to
+/// pause applying, or to apply entries before its own slow disk has stored them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyLimit {
     /// Readys return no entries to apply, because the caller is still applying earlier ones.
     Nothing,
-    /// Readys return a committed entry to be applied only once it is durable on this server's own disk.
+    /// Readys return a committed entry to be applied only once it is durable on this server's own
+    /// disk.
     Durable,
-    /// Readys also return committed entries that this server is still writing to its disk, so that a slow local disk does not delay applying them. A configuration change or an upgrade of the storage format must still be durable first, and the entries after it wait too.
+    /// Readys also return committed entries that this server is still writing to its disk, so that
+    /// a slow local disk does not delay applying them. A configuration change or an upgrade of the
+    /// storage format must still be durable first, and the entries after it wait too.
     ///
-    /// A crash can lose this server's copy of such entries after clients have seen them, so its state may be older after the restart. The caller must therefore serve no state after a restart until a ReadIndex is confirmed, and it must never finish a snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
+    /// A crash can lose this server's copy of such entries after clients have seen them, so its
+    /// state may be older after the restart. The caller must therefore serve no state after a
+    /// restart until a ReadIndex is confirmed, and it must never finish a snapshot beyond
+    /// [`Raft::durable_index`](super::Raft::durable_index).
     Committed,
 }
 

@@ -26,7 +26,10 @@ use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, RaftRole};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
-/// To save disk writes, the leader sends new entries at once only to as many followers as a majority needs, and rotates that among the fastest ones; the others get them slightly later in larger appends. A follower counts as one of the fastest if its average append latency is at most 5/4 of the best one plus this many µs.
+/// To save disk writes, the leader sends new entries at once only to as many followers as a
+/// majority needs, and rotates that among the fastest ones; the others get them slightly later in
+/// larger appends. A follower counts as one of the fastest if its average append latency is at most
+/// 5/4 of the best one plus this many µs.
 const ROTATION_SLACK_US: u64 = 300;
 
 /// The reason why a proposal was rejected. It was not appended to the log and will never be
@@ -107,7 +110,9 @@ impl Raft {
         self.log.append(entry);
     }
 
-    /// Sends new entries and the commit index to the followers. If no client of a voter is watching or waiting, and the majority does not need that voter, its entries are held back briefly: one larger append costs it fewer disk writes.
+    /// Sends new entries and the commit index to the followers. If no client of a voter is watching
+    /// or waiting, and the majority does not need that voter, its entries are held back briefly:
+    /// one larger append costs it fewer disk writes.
     pub(super) fn replicate(&mut self) {
         self.replicate_to(|peer, progress, log, now_ms| {
             !log.configuration().is_voter(peer) || !progress.try_defer_entries(log, now_ms)
@@ -144,7 +149,9 @@ impl Raft {
         // If no entries are deferred, there is no follower to choose.
         deferred.clone().next()?;
 
-        // Predict that a follower will soon acknowledge what it was sent only if its latency is close to the fastest follower's. Counting on a slower follower for the majority would delay the commit.
+        // Predict that a follower will soon acknowledge what it was sent only if its latency is
+        // close to the fastest follower's. Counting on a slower follower for the majority would
+        // delay the commit.
         let followers = leader.progress.values();
         let timely = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
         let fastest_us = timely.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
@@ -154,7 +161,9 @@ impl Raft {
             if is_in_rotation { progress.expected_index(self.now_ms) } else { None }
         };
 
-        // Predict the index that each voter will soon have stored. If a majority will reach the end of the log, no held-back entries need to be sent yet. The one voter without a `Progress` is this leader.
+        // Predict the index that each voter will soon have stored. If a majority will reach the end
+        // of the log, no held-back entries need to be sent yet. The one voter without a `Progress`
+        // is this leader.
         let last = self.log.last_index();
         let stored = |voter| match leader.progress.get(&voter) {
             Some(progress) => expected(progress).unwrap_or(progress.match_index()),
@@ -165,7 +174,9 @@ impl Raft {
             return None;
         }
 
-        // The majority needs another follower. Among those whose entries are held back, prefer a low-latency one, and of those the one that is furthest behind. The fast followers thus take turns at receiving entries at once.
+        // The majority needs another follower. Among those whose entries are held back, prefer a
+        // low-latency one, and of those the one that is furthest behind. The fast followers thus
+        // take turns at receiving entries at once.
         let needed = deferred.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }
@@ -186,7 +197,9 @@ impl Raft {
         }
     }
 
-    /// Records that a client connected to the follower `peer` is waiting for `index` to commit. Until the leader has sent that commit index to the follower, it does not hold back messages to it for batching.
+    /// Records that a client connected to the follower `peer` is waiting for `index` to commit.
+    /// Until the leader has sent that commit index to the follower, it does not hold back messages
+    /// to it for batching.
     pub fn await_commit(&mut self, peer: NodeId, index: Index) {
         if let Some(progress) = self.progress_of(peer) {
             progress.awaited_index = progress.awaited_index.max(index);

@@ -32,12 +32,16 @@ const MIN_CHUNK_BYTES: usize = 64 << 10;
 const MAX_WINDOW: usize = 32;
 /// The maximum number of times that the retransmission timeout of a chunk is doubled.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
-/// Limits how often a snapshot transfer measures the round-trip time again, because each measurement leaves the link idle for about two round trips. If a chunk's ack is slow and took time T, it triggers a measurement only if the last one began at least this many times T ago.
+/// Limits how often a snapshot transfer measures the round-trip time again, because each
+/// measurement leaves the link idle for about two round trips. If a chunk's ack is slow and took
+/// time T, it triggers a measurement only if the last one began at least this many times T ago.
 const MEASURE_INTERVAL_FACTOR: u64 = 16;
 /// The maximum number of probe chunks (small chunks, sent one at a time) in one RTT measurement. A
 /// measurement ends when two samples agree, which may never happen on a link with much jitter.
 const MAX_RTT_PROBES: u32 = 4;
-/// The value of `overtaken_ms`, the start time of the retransmission timer, when the connection broke with snapshot chunks in flight. A start at time 0 makes the timer count as expired, so the chunks are resent as soon as the follower answers a later heartbeat.
+/// The value of `overtaken_ms`, the start time of the retransmission timer, when the connection
+/// broke with snapshot chunks in flight. A start at time 0 makes the timer count as expired, so the
+/// chunks are resent as soon as the follower answers a later heartbeat.
 const LINK_BROKEN: Option<u64> = Some(0);
 
 /// The leader's side of a snapshot transfer.
@@ -51,36 +55,52 @@ pub(super) struct OutgoingSnapshot {
     inflight: VecDeque<InflightChunk>,
     /// True while the driver is reading the next chunk from the disk.
     is_reading: bool,
-    /// The start time of the retransmission timer of the oldest unacknowledged snapshot chunk. The timer starts when the follower answers a heartbeat that was sent after that chunk, which suggests that the chunk may be lost. It is [`LINK_BROKEN`] if the connection broke with chunks in flight.
+    /// The start time of the retransmission timer of the oldest unacknowledged snapshot chunk. The
+    /// timer starts when the follower answers a heartbeat that was sent after that chunk, which
+    /// suggests that the chunk may be lost. It is [`LINK_BROKEN`] if the connection broke with
+    /// chunks in flight.
     overtaken_ms: Option<u64>,
-    /// The size of the next snapshot chunk. It doubles while acks are prompt, and shrinks when they are slow. While the round-trip time is being measured, the minimum size is used instead.
+    /// The size of the next snapshot chunk. It doubles while acks are prompt, and shrinks when they
+    /// are slow. While the round-trip time is being measured, the minimum size is used instead.
     chunk_bytes: usize,
-    /// The number of snapshot chunks that may be unacknowledged. It grows while acks are prompt, and halves when they are slow. While the round-trip time is being measured, only one chunk is sent at a time.
+    /// The number of snapshot chunks that may be unacknowledged. It grows while acks are prompt,
+    /// and halves when they are slow. While the round-trip time is being measured, only one chunk
+    /// is sent at a time.
     window: usize,
     /// The shortest time from sending a chunk to its ack, which estimates the round-trip time.
     min_rtt_ms: Option<u64>,
-    /// To measure the round-trip time without queueing delay, the transfer sends small chunks one at a time. This is how many more it may send before it resumes full speed; 0 if no measurement is running.
+    /// To measure the round-trip time without queueing delay, the transfer sends small chunks one
+    /// at a time. This is how many more it may send before it resumes full speed; 0 if no
+    /// measurement is running.
     rtt_probes_left: u32,
-    /// The time at which the transfer last began to measure the round-trip time again. A slow ack triggers such a measurement only if the last one is old enough, or if this is `None`.
+    /// The time at which the transfer last began to measure the round-trip time again. A slow ack
+    /// triggers such a measurement only if the last one is old enough, or if this is `None`.
     measured_ms: Option<u64>,
     /// The number of times that the retransmission timeout is doubled. It rises with each
     /// retransmission, because on a slow link heartbeats overtake chunks that are not lost.
     backoff_doublings: u32,
-    /// True if the follower has asked to restart the transfer at offset 0, as it does after receiving a corrupt file. The leader's snapshot file may then need rewriting, so the follower counts as waiting for the leader's disk.
+    /// True if the follower has asked to restart the transfer at offset 0, as it does after
+    /// receiving a corrupt file. The leader's snapshot file may then need rewriting, so the
+    /// follower counts as waiting for the leader's disk.
     has_restarted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct InflightChunk {
-    /// The offset in the snapshot file just after this chunk. The follower's ack of the chunk names this offset.
+    /// The offset in the snapshot file just after this chunk. The follower's ack of the chunk names
+    /// this offset.
     end: u64,
     is_last: bool,
-    /// True if later chunks cannot be larger: this one has the maximum size, or the disk read returned fewer bytes than requested. A prompt ack then raises the number of chunks in flight instead of the chunk size.
+    /// True if later chunks cannot be larger: this one has the maximum size, or the disk read
+    /// returned fewer bytes than requested. A prompt ack then raises the number of chunks in flight
+    /// instead of the chunk size.
     is_max_size: bool,
-    /// True if this chunk has at most the minimum size and was sent while no other was in flight. The time until its ack then measures the round-trip time without queueing delay.
+    /// True if this chunk has at most the minimum size and was sent while no other was in flight.
+    /// The time until its ack then measures the round-trip time without queueing delay.
     is_rtt_probe: bool,
     sent_ms: u64,
-    /// The sequence number of the last heartbeat sent before this chunk. If the follower answers a later heartbeat but does not acknowledge the chunk, the chunk may be lost.
+    /// The sequence number of the last heartbeat sent before this chunk. If the follower answers a
+    /// later heartbeat but does not acknowledge the chunk, the chunk may be lost.
     heartbeat: u64,
 }
 
@@ -105,17 +125,22 @@ impl OutgoingSnapshot {
         (chunks, read)
     }
 
-    /// Returns whether snapshot chunks were sent and are not acknowledged yet. Chunks that were lost with a broken connection do not count.
+    /// Returns whether snapshot chunks were sent and are not acknowledged yet. Chunks that were
+    /// lost with a broken connection do not count.
     pub(super) fn is_sending(&self) -> bool {
         !self.inflight.is_empty() && self.overtaken_ms != LINK_BROKEN
     }
 
-    /// Returns whether the follower is waiting for the leader's disk; a leader steps down if its stalled disk holds up a majority. That is so if no chunk is in flight, because the next one must be read first. It is also so if the follower has restarted the transfer, because the leader's snapshot file may be corrupt and have to be rewritten.
+    /// Returns whether the follower is waiting for the leader's disk; a leader steps down if its
+    /// stalled disk holds up a majority. That is so if no chunk is in flight, because the next one
+    /// must be read first. It is also so if the follower has restarted the transfer, because the
+    /// leader's snapshot file may be corrupt and have to be rewritten.
     pub(super) fn needs_disk(&self) -> bool {
         self.inflight.is_empty() || self.has_restarted
     }
 
-    /// Returns whether the transfer is waiting for the disk read of the chunk at `offset` of the snapshot `meta`. If not, that read is outdated, and its result must not be sent.
+    /// Returns whether the transfer is waiting for the disk read of the chunk at `offset` of the
+    /// snapshot `meta`. If not, that read is outdated, and its result must not be sent.
     pub(super) fn awaits_read(&self, meta: &SnapshotMeta, offset: u64) -> bool {
         self.is_reading && self.meta.index == meta.index && offset == self.next_offset()
     }
@@ -158,7 +183,9 @@ impl OutgoingSnapshot {
                 self.adjust_rate(self.inflight[at], timing, now_ms);
                 self.inflight.drain(..=at);
             }
-            // The acknowledged offset is not the end of any chunk in flight: the follower has restarted the transfer, or acknowledges chunks that the leader had given up as lost. Continue sending from that offset.
+            // The acknowledged offset is not the end of any chunk in flight: the follower has
+            // restarted the transfer, or acknowledges chunks that the leader had given up as lost.
+            // Continue sending from that offset.
             None => self.rewind(),
         }
         true
@@ -199,11 +226,14 @@ impl OutgoingSnapshot {
         self.overtaken_ms = None;
         self.window = 1;
 
-        // The chunks will be sent again. A late ack of an original would then look like a very fast ack of its copy, and make the estimated round-trip time too small. So let the next slow ack trigger a new measurement.
+        // The chunks will be sent again. A late ack of an original would then look like a very fast
+        // ack of its copy, and make the estimated round-trip time too small. So let the next slow
+        // ack trigger a new measurement.
         self.measured_ms = None;
     }
 
-    /// Returns the size of the next snapshot chunk. While the round-trip time is being measured, it is the minimum, so that transmission time does not inflate the measurement.
+    /// Returns the size of the next snapshot chunk. While the round-trip time is being measured, it
+    /// is the minimum, so that transmission time does not inflate the measurement.
     fn max_bytes(&self) -> usize {
         if self.rtt_probes_left > 0 { MIN_CHUNK_BYTES } else { self.chunk_bytes }
     }
@@ -227,12 +257,16 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Adapts the sending rate to how long the follower took to acknowledge `chunk`. A prompt ack raises the chunk size or the number of chunks in flight. A slow ack lowers them, because chunks that queue on the link would delay heartbeats.
+    /// Adapts the sending rate to how long the follower took to acknowledge `chunk`. A prompt ack
+    /// raises the chunk size or the number of chunks in flight. A slow ack lowers them, because
+    /// chunks that queue on the link would delay heartbeats.
     fn adjust_rate(&mut self, chunk: InflightChunk, timing: &AdaptiveTiming, now_ms: u64) {
         let took_ms = now_ms - chunk.sent_ms;
 
         if self.rtt_probes_left > 0 && chunk.is_rtt_probe {
-            // This small chunk was sent alone to measure the round-trip time. Older chunks that were given up as lost may still have been queued ahead of it and delayed it. So if the result differs from the previous estimate, confirm it with another such chunk.
+            // This small chunk was sent alone to measure the round-trip time. Older chunks that
+            // were given up as lost may still have been queued ahead of it and delayed it. So if
+            // the result differs from the previous estimate, confirm it with another such chunk.
             let differs = |last_ms: u64| last_ms.abs_diff(took_ms) > timing.heartbeat_ms();
             let is_new = self.min_rtt_ms.replace(took_ms).is_some_and(differs);
             self.rtt_probes_left = if is_new { self.rtt_probes_left - 1 } else { 0 };
@@ -244,16 +278,22 @@ impl OutgoingSnapshot {
         let min_rtt_ms = self.min_rtt_ms.map_or(took_ms, |last_ms| last_ms.min(took_ms));
         self.min_rtt_ms = Some(min_rtt_ms);
 
-        // The retransmission timeout was doubled at each timeout, in case the link is merely slow. An ack that is on time while several chunks may be in flight shows that it is not, so return to the normal timeout.
+        // The retransmission timeout was doubled at each timeout, in case the link is merely slow.
+        // An ack that is on time while several chunks may be in flight shows that it is not, so
+        // return to the normal timeout.
         if self.window > 1 && took_ms < timing.for_any_peer().settle_ms() {
             self.backoff_doublings = 0;
         }
 
-        // If the ack took more than `limit_ms` longer than the minimum round-trip time, chunks are queueing on the link, and the leader must send more slowly. Chunks of maximum size are allowed two more round trips, because TCP grows its congestion window only while data is queued for that long.
+        // If the ack took more than `limit_ms` longer than the minimum round-trip time, chunks are
+        // queueing on the link, and the leader must send more slowly. Chunks of maximum size are
+        // allowed two more round trips, because TCP grows its congestion window only while data is
+        // queued for that long.
         let limit_ms = timing.heartbeat_ms() + if chunk.is_max_size { 2 * min_rtt_ms } else { 0 };
         let is_queueing = took_ms - min_rtt_ms > limit_ms;
         match is_queueing {
-            // More chunks are in flight than the window allows, so this one was sent before the window last shrank. Do not shrink it again for the same congestion.
+            // More chunks are in flight than the window allows, so this one was sent before the
+            // window last shrank. Do not shrink it again for the same congestion.
             true if self.inflight.len() > self.window => {}
             true => self.shrink(took_ms, now_ms),
             false if chunk.is_max_size => self.window = MAX_WINDOW.min(self.window + 1),
@@ -261,7 +301,9 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Slows the transfer after an ack that took too long (`took_ms`): halves the number of chunks in flight, or the chunk size if only one is allowed. The round-trip time itself may have grown, so this also measures it again, unless that was done recently.
+    /// Slows the transfer after an ack that took too long (`took_ms`): halves the number of chunks
+    /// in flight, or the chunk size if only one is allowed. The round-trip time itself may have
+    /// grown, so this also measures it again, unless that was done recently.
     fn shrink(&mut self, took_ms: u64, now_ms: u64) {
         if self.window > 1 {
             self.window /= 2;

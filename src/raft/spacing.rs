@@ -18,22 +18,31 @@
 
 /// The maximum number of batches in flight.
 const MAX_IN_FLIGHT: usize = 128;
-/// The minimum time since the previous batch of writes or reads was sent, when exactly as many batches are in flight as may be sent without delay. The wait lets more requests join the next batch. It is 2 because the clock counts whole milliseconds, so a wait of 1 could end at once.
+/// The minimum time since the previous batch of writes or reads was sent, when exactly as many
+/// batches are in flight as may be sent without delay. The wait lets more requests join the next
+/// batch. It is 2 because the clock counts whole milliseconds, so a wait of 1 could end at once.
 const FIRST_GAP_MS: u64 = 2;
-/// When more batches of writes or reads are in flight than may be sent without delay, the next batch waits 1 ms after the previous one. Each time the excess grows by this many batches, the wait grows by another 1 ms.
+/// When more batches of writes or reads are in flight than may be sent without delay, the next
+/// batch waits 1 ms after the previous one. Each time the excess grows by this many batches, the
+/// wait grows by another 1 ms.
 const IN_FLIGHT_PER_MS: usize = 16;
 
-/// Paces a stream of write batches or of ReadIndex heartbeat rounds. When several are already in flight, it delays the next one briefly, so that more requests share its messages.
+/// Paces a stream of write batches or of ReadIndex heartbeat rounds. When several are already in
+/// flight, it delays the next one briefly, so that more requests share its messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BatchSpacing {
     /// The time at which the last batch was sent.
     sent_ms: u64,
-    /// The time at which the batch that `try_send` last refused may be sent, so that the caller can set a timer. It is 0 if no batch is waiting, and `u64::MAX` if too many are in flight and one must complete first.
+    /// The time at which the batch that `try_send` last refused may be sent, so that the caller can
+    /// set a timer. It is 0 if no batch is waiting, and `u64::MAX` if too many are in flight and
+    /// one must complete first.
     due_ms: u64,
 }
 
 impl BatchSpacing {
-    /// Returns whether another batch of writes or reads may be sent now, and if so, records it as sent. While fewer than `max_unpaced` batches are in flight, it may be sent at once. Beyond that it must wait briefly after the previous one, so that more requests join it.
+    /// Returns whether another batch of writes or reads may be sent now, and if so, records it as
+    /// sent. While fewer than `max_unpaced` batches are in flight, it may be sent at once. Beyond
+    /// that it must wait briefly after the previous one, so that more requests join it.
     pub fn try_send(&mut self, in_flight: usize, max_unpaced: usize, now_ms: u64) -> bool {
         self.due_ms = match in_flight.checked_sub(max_unpaced) {
             _ if in_flight >= MAX_IN_FLIGHT => u64::MAX,
@@ -49,7 +58,8 @@ impl BatchSpacing {
         true
     }
 
-    /// Returns the time after `now_ms` at which to call `try_send` again for a batch that it has refused. Returns `u64::MAX` if no timer is needed.
+    /// Returns the time after `now_ms` at which to call `try_send` again for a batch that it has
+    /// refused. Returns `u64::MAX` if no timer is needed.
     #[must_use]
     pub fn deadline_ms(&self, now_ms: u64) -> u64 {
         if self.due_ms > now_ms { self.due_ms } else { u64::MAX }

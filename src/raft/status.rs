@@ -20,7 +20,9 @@ pub struct RaftStatus<'a> {
     pub leader: Option<NodeId>,
     /// The commit index.
     pub commit: Index,
-    /// The leader's commit index one election timeout ago, but at least the index of the first entry of its term. A follower that has stored this index counts as caught up; the current commit index would be a moving target under load. `None` if this server is not the leader.
+    /// The leader's commit index one election timeout ago, but at least the index of the first
+    /// entry of its term. A follower that has stored this index counts as caught up; the current
+    /// commit index would be a moving target under load. `None` if this server is not the leader.
     pub earlier_commit: Option<Index>,
     /// The index of the last entry in the log.
     pub last_index: Index,
@@ -38,7 +40,8 @@ pub struct RaftStatus<'a> {
     pub progress: BTreeMap<NodeId, PeerStatus>,
 }
 
-/// The frequently changing part of a server's Raft state. Unlike `RaftStatus`, it needs no allocation, so callers can check it after every message or tick.
+/// The frequently changing part of a server's Raft state. Unlike `RaftStatus`, it needs no
+/// allocation, so callers can check it after every message or tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSummary {
     /// The role of the server in its term.
@@ -80,7 +83,9 @@ pub enum RoleName {
     Learner,
 }
 
-/// The time and the leader's commit index at each heartbeat of the last election timeout, oldest first. A follower that has stored the oldest of these indexes counts as caught up, for example when the leader chooses a successor.
+/// The time and the leader's commit index at each heartbeat of the last election timeout, oldest
+/// first. A follower that has stored the oldest of these indexes counts as caught up, for example
+/// when the leader chooses a successor.
 #[derive(Clone, Debug)]
 pub(super) struct RecentCommits(VecDeque<(u64, Index)>);
 
@@ -200,7 +205,8 @@ impl Raft {
         }
     }
 
-    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is not the leader. A follower that has stored this index counts as caught up.
+    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is
+    /// not the leader. A follower that has stored this index counts as caught up.
     pub(super) fn earlier_commit(&self) -> Option<Index> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         leader.recent_commits.0.front().map(|(_, commit)| *commit)

@@ -26,7 +26,9 @@ const FAILED_TARGET_PENALTY_TIMEOUTS: u64 = 30;
 pub(super) struct LeaderTransfer {
     to: NodeId,
     pub(super) deadline_ms: u64,
-    /// True once the target was sent `TimeoutNow`, which makes it campaign. The message is sent only once, and after it the transfer is no longer cancelled early if the target stops responding.
+    /// True once the target was sent `TimeoutNow`, which makes it campaign. The message is sent
+    /// only once, and after it the transfer is no longer cancelled early if the target stops
+    /// responding.
     has_sent_timeout_now: bool,
 }
 
@@ -122,7 +124,9 @@ impl Raft {
         }
     }
 
-    /// Cancels a leadership transfer that has timed out, or whose target stopped responding before `TimeoutNow` was sent, so that the leader accepts proposals again. Later transfers avoid a failed target for a while; this also forgets the failures that are old enough.
+    /// Cancels a leadership transfer that has timed out, or whose target stopped responding before
+    /// `TimeoutNow` was sent, so that the leader accepts proposals again. Later transfers avoid a
+    /// failed target for a while; this also forgets the failures that are old enough.
     pub(super) fn expire_transfer(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let has_failed = leader.transfer.as_ref().is_some_and(|transfer| {
@@ -143,7 +147,9 @@ impl Raft {
     /// not wait for an election timeout.
     pub(super) fn transfer_and_step_down(&mut self) {
         if let Some(successor) = self.best_successor(|_| true) {
-            // The leader may have held back recent entries from the successor, to batch them. Send them first: a voter that already has them would reject the successor's vote request, because its log would be behind.
+            // The leader may have held back recent entries from the successor, to batch them. Send
+            // them first: a voter that already has them would reject the successor's vote request,
+            // because its log would be behind.
             self.replicate_to(|peer, _, _, _| peer == successor);
             self.send(successor, RaftMessage::TimeoutNow { term: self.term() });
         }

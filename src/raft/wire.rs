@@ -272,7 +272,10 @@ fn read_entries(input: &mut Bytes, prev: LogPosition, term: Term) -> Result<Vec<
         }
 
         if entry.upgrade() > Some(StoreFormat::LATEST) {
-            // This entry upgrades the store to a format that this release does not support, so later entries may have unknown commands. Skip them, and return this entry as the last one. The receiving code checks the last entry for such an upgrade, and then does not pass the message to Raft.
+            // This entry upgrades the store to a format that this release does not support, so
+            // later entries may have unknown commands. Skip them, and return this entry as the last
+            // one. The receiving code checks the last entry for such an upgrade, and then does not
+            // pass the message to Raft.
             input.clear();
             entries.push(entry);
             break;

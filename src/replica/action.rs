@@ -167,7 +167,9 @@ pub enum ShutdownReason {
     /// This server has restored data, and has now bootstrapped or discovered its cluster. The
     /// process restarts to enter it.
     Bootstrapped(Box<BootstrappedCluster>),
-    /// The cluster that this server was joining has lost all its data, and this server has no log entry, snapshot or vote to lose. The process restarts with a new node id, as a server of the given replacement cluster, or of no cluster if `None`.
+    /// The cluster that this server was joining has lost all its data, and this server has no log
+    /// entry, snapshot or vote to lose. The process restarts with a new node id, as a server of the
+    /// given replacement cluster, or of no cluster if `None`.
     RestartEmpty(Option<ClusterId>),
 }
 
@@ -227,9 +229,12 @@ pub enum TraceStep {
     /// After the entry at this index, the store had these hashes: first that of its keys, then that
     /// of its history.
     Hashed(Index, StateHash, StateHash),
-    /// This server begins to write a snapshot, and has opened a paginated read of its store at one revision.
+    /// This server begins to write a snapshot, and has opened a paginated read of its store at one
+    /// revision.
     ViewOpened,
-    /// The snapshot that this server is writing has read another page of the store, with these key versions. For the last page, the second field holds the oldest and the newest revision in the snapshot; otherwise it is `None`.
+    /// The snapshot that this server is writing has read another page of the store, with these key
+    /// versions. For the last page, the second field holds the oldest and the newest revision in
+    /// the snapshot; otherwise it is `None`.
     ViewPageRead(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
     Bootstrapping(HardState, Entry),
@@ -434,7 +439,10 @@ pub enum ReplicaEvent {
         /// A human-readable explanation of why the server cannot join.
         reason: String,
     },
-    /// This leader runs at another address than the Raft configuration records, so it may be running on a copy of another member's data directory. To keep such a copy from dialing the original cluster, it records no new addresses until the member with this name responds or is removed.
+    /// This leader runs at another address than the Raft configuration records, so it may be
+    /// running on a copy of another member's data directory. To keep such a copy from dialing the
+    /// original cluster, it records no new addresses until the member with this name responds or is
+    /// removed.
     AddressChangeBlocked(String),
     /// A learner has caught up, but is not promoted while a voter is lagging.
     PromotionBlocked {

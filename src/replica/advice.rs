@@ -62,9 +62,13 @@ pub enum AdviceNote {
     /// The server has a new, unconfirmed address, so its data directory may be a copy of a running
     /// member's.
     UnconfirmedAddress,
-    /// The server started at another address than its log records, and another member has told it that it was removed from the cluster. The operator must add it as a new member, not force a new cluster.
+    /// The server started at another address than its log records, and another member has told it
+    /// that it was removed from the cluster. The operator must add it as a new member, not force a
+    /// new cluster.
     Removed,
-    /// The server was restarted at a new address, and has not reached all members since. Its member list omits the client addresses of the unreached members: if it runs on a copied data directory, those would lead clients to the original cluster.
+    /// The server was restarted at a new address, and has not reached all members since. Its member
+    /// list omits the client addresses of the unreached members: if it runs on a copied data
+    /// directory, those would lead clients to the original cluster.
     IncompleteAddressList,
     /// The server advertises an address that its machine does not have, so its settings may predate
     /// a move.

@@ -34,13 +34,15 @@ pub(super) enum ReadPurpose {
 }
 
 impl FileRead {
-    /// Returns the server for which Raft reads log entries: a lagging follower, or this server itself. Returns `None` for any other kind of read.
+    /// Returns the server for which Raft reads log entries: a lagging follower, or this server
+    /// itself. Returns `None` for any other kind of read.
     #[must_use]
     pub fn log_reader(&self) -> Option<NodeId> {
         if let ReadPurpose::Log(read, _) = self.purpose { Some(read.to) } else { None }
     }
 
-    /// Returns whether the file may be renamed or replaced around this read. The driver must then open the file for this read alone, and not keep it open for later ones.
+    /// Returns whether the file may be renamed or replaced around this read. The driver must then
+    /// open the file for this read alone, and not keep it open for later ones.
     #[must_use]
     pub fn may_change(&self) -> bool {
         matches!(self.purpose, ReadPurpose::Scrub | ReadPurpose::Log(..) | ReadPurpose::Scan(_))

@@ -36,7 +36,9 @@ const SLOW_REPORT_MS: u64 = 30_000;
 /// time in which it was not by this much. A burst of writes, or a snapshot on one of several equal
 /// disks, stays below this limit.
 const BOTTLENECK_MS: u64 = 2_000;
-/// The most time that one check adds to or subtracts from `bottleneck_ms`, the time for which commits have waited for this leader's disk. So one long gap between two checks cannot cause a leadership transfer.
+/// The most time that one check adds to or subtracts from `bottleneck_ms`, the time for which
+/// commits have waited for this leader's disk. So one long gap between two checks cannot cause a
+/// leadership transfer.
 const MAX_SAMPLE_MS: u64 = 50;
 
 /// The latency measurements of this server's disk and links, and the pauses of its process.
@@ -48,13 +50,15 @@ pub(crate) struct LatencyMonitor {
     due_ms: Option<u64>,
     /// The start of the last pause of the process.
     paused_at_ms: u64,
-    /// The time at which the process resumed after its last pause, which a late timer has revealed. The pause is excluded from the latency of a disk write that completes just then.
+    /// The time at which the process resumed after its last pause, which a late timer has revealed.
+    /// The pause is excluded from the latency of a disk write that completes just then.
     resumed_at_ms: u64,
     /// The start of the durable write of the log that is in flight.
     flush_began_ms: Option<u64>,
     /// The duration of the last completed durable write of the log.
     last_flush_ms: u64,
-    /// The time for which commits have waited for this leader's disk, minus the time for which they have not. Once it exceeds `BOTTLENECK_MS`, the leader transfers leadership.
+    /// The time for which commits have waited for this leader's disk, minus the time for which they
+    /// have not. Once it exceeds `BOTTLENECK_MS`, the leader transfers leadership.
     bottleneck_ms: u64,
     /// The time at which `bottleneck_ms` was last updated.
     sampled_ms: u64,
@@ -65,7 +69,8 @@ pub(crate) struct LatencyMonitor {
     slow_link_until_ms: u64,
     /// The value of `slow_components` at the last report. Only changes are logged.
     logged: SlowComponents,
-    /// The latency histogram of this server's client calls, which is included in its status reports to the other members.
+    /// The latency histogram of this server's client calls, which is included in its status reports
+    /// to the other members.
     traffic: TrafficStats,
 }
 
@@ -87,7 +92,9 @@ impl LatencyMonitor {
         self.traffic = traffic;
     }
 
-    /// Records the time by which the event loop must call the replica again. If that call comes more than `MAX_LATE_MS` late, the process was paused, and the pause is excluded from the timeouts.
+    /// Records the time by which the event loop must call the replica again. If that call comes
+    /// more than `MAX_LATE_MS` late, the process was paused, and the pause is excluded from the
+    /// timeouts.
     pub(crate) fn expect_call(&mut self, due_ms: u64) {
         self.due_ms = Some(due_ms);
     }
@@ -118,7 +125,9 @@ impl LatencyMonitor {
         self.last_flush_ms = took_ms;
     }
 
-    /// Records whether writes currently wait for this leader's disk, although a majority has stored them. Returns true if the leader should transfer leadership, because the time with such waits exceeds the time without by `BOTTLENECK_MS`. The count then restarts.
+    /// Records whether writes currently wait for this leader's disk, although a majority has stored
+    /// them. Returns true if the leader should transfer leadership, because the time with such
+    /// waits exceeds the time without by `BOTTLENECK_MS`. The count then restarts.
     pub(crate) fn sample_bottleneck(
         &mut self,
         is_bottleneck: bool,
@@ -132,7 +141,9 @@ impl LatencyMonitor {
             return false;
         }
 
-        // If all members' disks are equally slow, the leader's is sometimes the last to finish just by chance. So the slower the disks, the longer the leader waits before it transfers leadership.
+        // If all members' disks are equally slow, the leader's is sometimes the last to finish just
+        // by chance. So the slower the disks, the longer the leader waits before it transfers
+        // leadership.
         self.bottleneck_ms += sample_ms;
         let is_lasting = self.bottleneck_ms >= BOTTLENECK_MS + timing.voting_ms();
         if is_lasting {

@@ -32,7 +32,9 @@ impl ResolvedSeeds {
         self.unresolved.is_empty() && self.resolved.iter().all(|addrs| passes(addrs, &test))
     }
 
-    /// Returns the configured names that do not resolve, and the addresses that fail `test` and make [`all_pass`](ResolvedSeeds::all_pass) return false. They tell the operator which servers are being waited for.
+    /// Returns the configured names that do not resolve, and the addresses that fail `test` and
+    /// make [`all_pass`](ResolvedSeeds::all_pass) return false. They tell the operator which
+    /// servers are being waited for.
     pub fn failing(&self, test: impl Fn(&str) -> bool) -> Vec<String> {
         let addrs = self.resolved.iter().filter(|addrs| !passes(addrs, &test)).flatten();
         let names = self.unresolved.iter().filter(|name| !name.is_empty());

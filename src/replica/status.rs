@@ -132,7 +132,8 @@ pub struct CapacityAlarms {
     pub memory: bool,
     /// Set if the `memory` alarm is caused by an exceeded quota.
     pub quota: bool,
-    /// Puts are rejected because a disk is full: this member's, the leader's, or those of so many voters that no majority has space.
+    /// Puts are rejected because a disk is full: this member's, the leader's, or those of so many
+    /// voters that no majority has space.
     pub disk: bool,
 }
 
@@ -143,7 +144,8 @@ impl CapacityAlarms {
         self.memory || self.disk
     }
 
-    /// Encodes the alarms for a peer message. The first byte is 0 without a memory alarm, 1 if the memory is full, and 2 if the quota is exceeded. The second is 1 if a disk is full.
+    /// Encodes the alarms for a peer message. The first byte is 0 without a memory alarm, 1 if the
+    /// memory is full, and 2 if the quota is exceeded. The second is 1 if a disk is full.
     pub(super) fn to_bytes(self) -> [u8; 2] {
         [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }

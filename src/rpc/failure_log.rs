@@ -41,7 +41,8 @@ impl FailureLogLimiter {
         true
     }
 
-    /// Returns how many failures the rate limit has kept out of the log since this method was last called, so that the next log line can report that number.
+    /// Returns how many failures the rate limit has kept out of the log since this method was last
+    /// called, so that the next log line can report that number.
     pub(crate) fn take_suppressed(&mut self) -> u64 {
         std::mem::take(&mut self.suppressed_count)
     }

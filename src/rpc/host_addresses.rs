@@ -48,7 +48,10 @@ impl HostAddresses {
         self.lock().ips.clone()
     }
 
-    /// Listens on every other address of the server's host name, with the port number of `first`, which the caller has already bound. Follows changes of those addresses until the future is dropped. `open` binds one address, and returns a future that owns and serves the socket. Any thread may run this function.
+    /// Listens on every other address of the server's host name, with the port number of `first`,
+    /// which the caller has already bound. Follows changes of those addresses until the future is
+    /// dropped. `open` binds one address, and returns a future that owns and serves the socket. Any
+    /// thread may run this function.
     pub(crate) async fn serve_extra<F: Future<Output = ()>>(
         self,
         first: SocketAddr,
@@ -57,7 +60,8 @@ impl HostAddresses {
         self.serve_extra_if(first, |_| true, open).await;
     }
 
-    /// Listens with the port number of `first` on the other addresses of the server's host name, as `serve_extra` does. Skips the addresses for which `is_wanted` returns false.
+    /// Listens with the port number of `first` on the other addresses of the server's host name, as
+    /// `serve_extra` does. Skips the addresses for which `is_wanted` returns false.
     pub(crate) async fn serve_extra_if<F: Future<Output = ()>>(
         self,
         first: SocketAddr,

@@ -28,7 +28,9 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
         // Connect from `ip` to itself, which fails if `ip` is not local. The source is bound
         // explicitly, because the kernel would not choose a secondary address by itself.
         IpAddr::V4(_) => UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(addr)).is_ok(),
-        // With IPv6, connecting from `ip` to itself can succeed even if `ip` is not local. Instead, ask which source address the kernel chooses for reaching `ip`. For a local destination, that is `ip` itself (rule 1 of RFC 6724).
+        // With IPv6, connecting from `ip` to itself can succeed even if `ip` is not local. Instead,
+        // ask which source address the kernel chooses for reaching `ip`. For a local destination,
+        // that is `ip` itself (rule 1 of RFC 6724).
         IpAddr::V6(_) => ip.is_unspecified() || source_for(addr) == Some(ip),
     }
 }

@@ -255,7 +255,8 @@ impl MaybeTlsStream {
         matches!(&self.encryption, EncryptionState::Tls(tls) if tls.wants_write())
     }
 
-    /// Shuts down the socket's sending direction, after sending all buffered bytes and, with TLS, a `close_notify` alert. Reading remains possible.
+    /// Shuts down the socket's sending direction, after sending all buffered bytes and, with TLS, a
+    /// `close_notify` alert. Reading remains possible.
     pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let EncryptionState::Tls(tls) = &mut self.encryption {
             tls.send_close_notify();

@@ -23,7 +23,8 @@ use super::{TaskPriority, with_disk_threads};
 
 /// The time after which a busy run queue pauses, so that the scheduler can look for new I/O.
 const SLICE_TIME: Duration = Duration::from_micros(1500);
-/// Converts the scheduling weight of a task priority (its CPU shares) to time slices: in each pass over the run queues, a priority may run for its weight divided by this many slices.
+/// Converts the scheduling weight of a task priority (its CPU shares) to time slices: in each pass
+/// over the run queues, a priority may run for its weight divided by this many slices.
 const SHARES_PER_SLICE: u16 = 100;
 /// The scheduler polls for new I/O before the next round if it has not done so for this long.
 const IO_INTERVAL: Duration = Duration::from_millis(1);
@@ -42,7 +43,8 @@ struct EpollScheduler(Mutex<RunQueues>);
 #[derive(Default)]
 struct RunQueues {
     runnable: [VecDeque<Runnable>; TaskPriority::ALL.len()],
-    /// The waker of the scheduler's own tokio task, set while all run queues are empty and it sleeps. Making a task runnable wakes it.
+    /// The waker of the scheduler's own tokio task, set while all run queues are empty and it
+    /// sleeps. Making a task runnable wakes it.
     idle_waker: Option<Waker>,
 }
 
@@ -107,7 +109,10 @@ impl EpollScheduler {
             }
 
             for priority in TaskPriority::ALL {
-                // A priority may run for several time slices in a row; yield to tokio between them, so that it polls the sockets. Otherwise, on a thread whose tasks all serve clients at one priority, new I/O would go unnoticed until all those slices were used.
+                // A priority may run for several time slices in a row; yield to tokio between them,
+                // so that it polls the sockets. Otherwise, on a thread whose tasks all serve
+                // clients at one priority, new I/O would go unnoticed until all those slices were
+                // used.
                 let mut slices = priority.shares() / SHARES_PER_SLICE;
                 while self.run_slice(priority) && slices > 1 {
                     slices -= 1;

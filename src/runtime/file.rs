@@ -18,7 +18,8 @@ use super::ring::{RingReactor, RingRequest};
 use super::{private, unblock, uring};
 use crate::aligned::{ALIGN_BYTES, aligned_buffer};
 
-/// The size of a static, read-only buffer of zeros. A write of up to this many zeros uses that buffer instead of allocating one.
+/// The size of a static, read-only buffer of zeros. A write of up to this many zeros uses that
+/// buffer instead of allocating one.
 const ZEROS_BYTES: usize = 4 << 20;
 /// The pause before a transfer is repeated after `EAGAIN` or `EINTR`.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -166,7 +167,9 @@ fn aligned_span_bytes(offset: u64, len_bytes: usize) -> usize {
     ((offset % ALIGN_BYTES as u64) as usize + len_bytes).next_multiple_of(ALIGN_BYTES)
 }
 
-/// Reads `len_bytes` at `offset`, using a `buffer` from [`read_buffer`]. Direct I/O can only read aligned blocks, so this reads all blocks that overlap the range, and returns the requested slice of them.
+/// Reads `len_bytes` at `offset`, using a `buffer` from [`read_buffer`]. Direct I/O can only read
+/// aligned blocks, so this reads all blocks that overlap the range, and returns the requested slice
+/// of them.
 fn read_into(
     mut buffer: BytesMut,
     file: &fs::File,

@@ -18,7 +18,9 @@ use super::net::{DetachedSocket, StreamSocket};
 /// The file descriptors of all live [`InheritableSocket`] guards.
 static INHERITABLE_FDS: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
 
-/// While this guard exists, its client connection stays open if the server restarts itself with `exec`, so the client need not reconnect. It must be dropped before anything is read or written, because protocol state does not survive the `exec`.
+/// While this guard exists, its client connection stays open if the server restarts itself with
+/// `exec`, so the client need not reconnect. It must be dropped before anything is read or written,
+/// because protocol state does not survive the `exec`.
 pub(crate) struct InheritableSocket<'a>(BorrowedFd<'a>);
 
 impl InheritableSocket<'_> {

@@ -240,7 +240,9 @@ impl AsyncRead for StreamSocket {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        // A read that returns fewer bytes than `out` holds has emptied the socket. The next read then waits for new data first, which saves a system call that would fail with `WouldBlock`.
+        // A read that returns fewer bytes than `out` holds has emptied the socket. The next read
+        // then waits for new data first, which saves a system call that would fail with
+        // `WouldBlock`.
         let short_read_lens = 1..out.len();
         self.0.poll_call(
             cx,

@@ -28,7 +28,8 @@ const CLOSED_EVENTS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
 /// A non-blocking socket that is registered with the executor. Only one task at a time may wait to
 /// read, and one to write.
 pub(super) enum WatchedSocket {
-    /// A socket on the io_uring back end. The array holds what the next read and the next write must each wait for, indexed by [`IoDirection`].
+    /// A socket on the io_uring back end. The array holds what the next read and the next write
+    /// must each wait for, indexed by [`IoDirection`].
     Uring([RefCell<ReadinessWait>; 2], Socket),
     Epoll(AsyncFd<Socket>),
 }
@@ -38,9 +39,12 @@ pub(super) enum WatchedSocket {
 pub(super) enum ReadinessWait {
     /// Wait until this io_uring poll request reports that the socket is readable or writable.
     Request(RingRequest),
-    /// Wait for this timer, because the peer has half-closed the connection. Polling such a socket completes at once even if it is still full, so the writer would spin; see [`HALF_CLOSED_PAUSE`].
+    /// Wait for this timer, because the peer has half-closed the connection. Polling such a socket
+    /// completes at once even if it is still full, so the writer would spin; see
+    /// [`HALF_CLOSED_PAUSE`].
     Pause(RingTimer),
-    /// Read at once, because the last read may have left data in the socket. The multishot poll request, which reports each arrival of data, stays active for when a read would block again.
+    /// Read at once, because the last read may have left data in the socket. The multishot poll
+    /// request, which reports each arrival of data, stays active for when a read would block again.
     Armed(RingRequest),
     /// Nothing: the call may be attempted at once.
     #[default]
@@ -60,7 +64,10 @@ impl ReadinessWait {
                     self.poll(cx)
                 }
                 Ok(events) if events & CLOSED_EVENTS == 0 => Poll::Ready(()),
-                // The socket was closed or has failed. A poll request reports that only once, and the next read may still return buffered data instead of the error. Drop the request, so that a later wait submits a new one and sees the event again instead of hanging.
+                // The socket was closed or has failed. A poll request reports that only once, and
+                // the next read may still return buffered data instead of the error. Drop the
+                // request, so that a later wait submits a new one and sees the event again instead
+                // of hanging.
                 _ => {
                     *self = ReadinessWait::None;
                     Poll::Ready(())
@@ -69,7 +76,9 @@ impl ReadinessWait {
         }
     }
 
-    /// Returns what the next read or write must wait for, given the result of the one just made. If `must_wait` is true, another attempt would block now, so it waits for an io_uring poll request; otherwise it may proceed at once.
+    /// Returns what the next read or write must wait for, given the result of the one just made. If
+    /// `must_wait` is true, another attempt would block now, so it waits for an io_uring poll
+    /// request; otherwise it may proceed at once.
     fn next(self, must_wait: bool, socket: &Socket, direction: IoDirection) -> ReadinessWait {
         match (self, direction) {
             (

@@ -44,7 +44,8 @@ pub(super) struct RingReactor {
     requests: Slab<RingRequestState>,
     /// The number of writes in flight.
     write_count: usize,
-    /// True if a disk write was queued that may not have been submitted to the kernel yet. `submit_writes` skips its system call if this is false.
+    /// True if a disk write was queued that may not have been submitted to the kernel yet.
+    /// `submit_writes` skips its system call if this is false.
     has_new_write: bool,
     /// The pending timers by deadline and sequence number: precise ones at index 0, lazy ones at
     /// index 1.
@@ -70,10 +71,12 @@ pub(super) struct RingFeatures {
 }
 
 struct RingRequestState {
-    /// The waker of the task that awaits this request. It is `None` once the request's future was dropped; the request's state is then freed when its completion arrives.
+    /// The waker of the task that awaits this request. It is `None` once the request's future was
+    /// dropped; the request's state is then freed when its completion arrives.
     waker: Option<Waker>,
     result: Option<i32>,
-    /// The `poll` event bits, such as `POLLIN`, that a multishot poll request has reported and that its future has not returned yet. Events accumulate here until the task runs.
+    /// The `poll` event bits, such as `POLLIN`, that a multishot poll request has reported and that
+    /// its future has not returned yet. Events accumulate here until the task runs.
     events: i32,
     /// The file and the buffer of a write. They must stay alive until the write completes, because
     /// the kernel uses them.
@@ -117,7 +120,9 @@ impl RingFeatures {
 
 impl RingReactor {
     pub(super) fn new(features: RingFeatures) -> io::Result<RingReactor> {
-        // With `IORING_SETUP_DEFER_TASKRUN`, the kernel posts completions only during `io_uring_enter`. Without the `timeout` and `no_iowait` features, this thread may sleep in `ppoll` instead and would miss them, so use that flag only if the kernel has both.
+        // With `IORING_SETUP_DEFER_TASKRUN`, the kernel posts completions only during
+        // `io_uring_enter`. Without the `timeout` and `no_iowait` features, this thread may sleep
+        // in `ppoll` instead and would miss them, so use that flag only if the kernel has both.
         let defers = features.defer_taskrun && features.timeout && features.no_iowait;
         let ring = set_up(SUBMISSION_QUEUE_ENTRIES, features.coop_taskrun, defers)?;
         Ok(RingReactor {
@@ -157,7 +162,9 @@ impl RingReactor {
         // heartbeat may be among the remaining ones.
         while self.has_pending_completions() {
             expect_entered(self.ring.submit());
-            // `IORING_SQ_TASKRUN`, the kernel's flag for pending completions, can be stale: another core sets it after queuing work that may be done by then. It then stays set until the next completion, so stop if the call posted nothing, instead of spinning.
+            // `IORING_SQ_TASKRUN`, the kernel's flag for pending completions, can be stale: another
+            // core sets it after queuing work that may be done by then. It then stays set until the
+            // next completion, so stop if the call posted nothing, instead of spinning.
             if self.ring.completion().is_empty() {
                 break;
             }
@@ -171,7 +178,10 @@ impl RingReactor {
         }
     }
 
-    /// Returns whether the thread should sleep in `io_uring_enter` rather than in `ppoll`. That call must support a timeout. The kernel also counts such a sleep as iowait, which makes an idle server look busy, so it is only used if `NO_IOWAIT` is supported or a disk write really is in flight.
+    /// Returns whether the thread should sleep in `io_uring_enter` rather than in `ppoll`. That
+    /// call must support a timeout. The kernel also counts such a sleep as iowait, which makes an
+    /// idle server look busy, so it is only used if `NO_IOWAIT` is supported or a disk write really
+    /// is in flight.
     fn can_sleep_in_ring(&self) -> bool {
         self.features.timeout && (self.features.no_iowait || self.write_count > 0)
     }
@@ -219,7 +229,9 @@ impl RingReactor {
             let key = completion.user_data() as usize;
             let request = &mut self.requests[key];
             if cqueue::more(completion.flags()) {
-                // This is one event of a multishot poll, which stays active. Wake its task only for the first event that it has not consumed; for later ones, it has been woken already.
+                // This is one event of a multishot poll, which stays active. Wake its task only for
+                // the first event that it has not consumed; for later ones, it has been woken
+                // already.
                 if request.events == 0 {
                     woken.extend(request.waker.clone());
                 }
@@ -237,14 +249,19 @@ impl RingReactor {
         }
     }
 
-    /// Submits the queued requests if the submission queue is full, so that one more fits. The executor calls this just before it decides to sleep, when it may still queue the poll of its wake-up eventfd. Making room only then could collect completions and wake tasks that the executor would not notice.
+    /// Submits the queued requests if the submission queue is full, so that one more fits. The
+    /// executor calls this just before it decides to sleep, when it may still queue the poll of its
+    /// wake-up eventfd. Making room only then could collect completions and wake tasks that the
+    /// executor would not notice.
     pub(super) fn ensure_submission_space(&mut self) {
         if self.ring.submission().is_full() {
             self.flush();
         }
     }
 
-    /// Submits the queued io_uring requests now if they include a disk write, so that the write starts without waiting for the executor's next poll. Completions are still collected only by that poll.
+    /// Submits the queued io_uring requests now if they include a disk write, so that the write
+    /// starts without waiting for the executor's next poll. Completions are still collected only by
+    /// that poll.
     pub(super) fn submit_writes(&mut self) {
         if mem::take(&mut self.has_new_write) {
             expect_entered(self.ring.submit());
@@ -359,7 +376,8 @@ impl RingRequest {
     pub(super) fn write(file: Arc<fs::File>, buffer: Bytes, offset: u64) -> RingRequest {
         let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), buffer.as_ptr(), len).offset(offset);
-        // SAFETY: the request points into `buffer`, which is stored with the request until the kernel reports its completion. Moving a `Bytes` does not move the data that it points to.
+        // SAFETY: the request points into `buffer`, which is stored with the request until the
+        // kernel reports its completion. Moving a `Bytes` does not move the data that it points to.
         with_ring(|ring| unsafe { ring.start(entry.build(), Some(Box::new((file, buffer)))) })
     }
 }

@@ -31,7 +31,9 @@ use super::ring::{RingFeatures, RingReactor, RingRequest};
 /// The time after which a busy executor polls for new I/O, and lets glommio choose a task queue
 /// again.
 const SLICE: Duration = Duration::from_millis(2);
-/// The preemption interval passed to glommio: 68 years, in effect never. This module polls its own io_uring instance, so glommio must not interrupt tasks to run its own, more expensive I/O reactor.
+/// The preemption interval passed to glommio: 68 years, in effect never. This module polls its own
+/// io_uring instance, so glommio must not interrupt tasks to run its own, more expensive I/O
+/// reactor.
 const UNUSED_SLICE: Duration = Duration::from_secs(i32::MAX as u64);
 
 thread_local! {
@@ -50,14 +52,18 @@ pub(super) struct UringExecutor {
 
 /// The tasks of this thread's executor. A task's *key* is its index in `all`.
 struct TaskTable {
-    /// For each task: whether it has been woken and not polled since, and the waker that makes glommio schedule it. The flags let the executor count the runnable tasks, and so know when it may sleep.
+    /// For each task: whether it has been woken and not polled since, and the waker that makes
+    /// glommio schedule it. The flags let the executor count the runnable tasks, and so know when
+    /// it may sleep.
     all: Slab<(bool, Waker)>,
     /// The number of runnable tasks in `all`.
     runnable_count: usize,
-    /// The waker of the task that submits io_uring requests and collects their completions. It is woken when no other task is runnable, or when the time slice has ended.
+    /// The waker of the task that submits io_uring requests and collects their completions. It is
+    /// woken when no other task is runnable, or when the time slice has ended.
     reactor: Option<Waker>,
     slice_end: Instant,
-    /// True once the future passed to `run` has completed. The executor is then shutting down, and neither wakes nor polls the remaining tasks.
+    /// True once the future passed to `run` has completed. The executor is then shutting down, and
+    /// neither wakes nor polls the remaining tasks.
     is_stopped: bool,
     inbox: Arc<RemoteWakeQueue>,
 }
@@ -72,7 +78,9 @@ struct RemoteWakeQueue {
 struct RemoteWakes {
     /// The keys of the woken tasks.
     keys: Vec<usize>,
-    /// True if the executor's thread is asleep or about to sleep. Another thread that wakes one of its tasks must then also write to the executor's eventfd, which ends the sleep; otherwise it saves that system call.
+    /// True if the executor's thread is asleep or about to sleep. Another thread that wakes one of
+    /// its tasks must then also write to the executor's eventfd, which ends the sleep; otherwise it
+    /// saves that system call.
     is_sleeping: bool,
 }
 
@@ -127,7 +135,8 @@ impl UringExecutor {
                 glommio::executor().create_task_queue(shares, Latency::NotImportant, name)
             };
             QUEUES.set(TaskPriority::ALL.map(|priority| match priority {
-                // glommio's default queue already has 1000 CPU shares, the weight of `Consensus`, so that priority needs no queue of its own.
+                // glommio's default queue already has 1000 CPU shares, the weight of `Consensus`,
+                // so that priority needs no queue of its own.
                 TaskPriority::Consensus => TaskQueueHandle::default(),
                 _ => queue(priority.shares(), &format!("{priority:?}")),
             }));
@@ -143,7 +152,8 @@ impl UringExecutor {
         // Submit the pending cancellations. The kernel keeps a dropped socket open until its poll
         // request is cancelled.
         with_ring(RingReactor::flush);
-        // Leak the wakers that glommio gave the remaining tasks. Its executor has stopped, and they can neither be used nor dropped after that.
+        // Leak the wakers that glommio gave the remaining tasks. Its executor has stopped, and they
+        // can neither be used nor dropped after that.
         mem::forget(TASKS.take().map(|tasks| (tasks.all, tasks.reactor)));
         RING.set(None);
         output
@@ -257,7 +267,10 @@ impl TaskTable {
         }
     }
 
-    /// Marks the tasks that other threads have woken as runnable. Returns true if no task is runnable afterwards, so that the executor may sleep. If `will_sleep` is true and no task was runnable, also tells the next waking thread to write to the executor's eventfd, which ends the sleep.
+    /// Marks the tasks that other threads have woken as runnable. Returns true if no task is
+    /// runnable afterwards, so that the executor may sleep. If `will_sleep` is true and no task was
+    /// runnable, also tells the next waking thread to write to the executor's eventfd, which ends
+    /// the sleep.
     fn apply_remote_wakes(&mut self, will_sleep: bool) -> bool {
         let mut state = self.inbox.state();
         let keys = mem::take(&mut state.keys);
@@ -269,7 +282,9 @@ impl TaskTable {
         self.runnable_count == 0
     }
 
-    /// Called just before the task `key` is polled: clears its runnable flag, and stores the waker with which glommio can schedule it again. Returns false if the executor is shutting down; the task must then not be polled.
+    /// Called just before the task `key` is polled: clears its runnable flag, and stores the waker
+    /// with which glommio can schedule it again. Returns false if the executor is shutting down;
+    /// the task must then not be polled.
     fn begin_poll(&mut self, key: usize, waker: &Waker) -> bool {
         let (is_runnable, stored_waker) = &mut self.all[key];
         stored_waker.clone_from(waker);
@@ -279,13 +294,17 @@ impl TaskTable {
         !self.is_stopped
     }
 
-    /// Called after a task was polled or dropped. If no task is runnable or the time slice has ended, wakes the reactor task, which submits io_uring requests and collects their completions.
+    /// Called after a task was polled or dropped. If no task is runnable or the time slice has
+    /// ended, wakes the reactor task, which submits io_uring requests and collects their
+    /// completions.
     fn end_poll(&mut self) {
         if self.runnable_count > 0 {
             if Instant::now() < self.slice_end {
                 return;
             }
-            // The time slice has ended, but tasks are still runnable. Polling glommio's yield future once makes it switch task queues, so that the task that polls io_uring gets to run and I/O is not starved.
+            // The time slice has ended, but tasks are still runnable. Polling glommio's yield
+            // future once makes it switch task queues, so that the task that polls io_uring gets to
+            // run and I/O is not starved.
             let glommio = glommio::executor();
             let _ =
                 pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));

@@ -165,7 +165,9 @@ impl CallInput {
 /// An instruction from the service to the transport of a call.
 #[derive(Debug)]
 pub enum CallOutput {
-    /// Send this response of a stream, which is not the last. Pass [`CallInput::Credit`] to the service once the client has taken it. The service produces no further response before that, so a slow client cannot fill the memory.
+    /// Send this response of a stream, which is not the last. Pass [`CallInput::Credit`] to the
+    /// service once the client has taken it. The service produces no further response before that,
+    /// so a slow client cannot fill the memory.
     More(Response),
     /// Read the client's next messages, and pass them to the service as [`CallInput::Messages`].
     Receive,
@@ -185,11 +187,14 @@ pub(super) struct ServiceCall {
     pub(super) state: CallState,
     /// The event that the call waits for before it runs again.
     pub(super) wait: CallWait,
-    /// Identifies the call's write in the queue of writes, by its position and size. It is set while that write waits for the replica's capacity or for its commit, and is needed to remove the write from the queue or from the count of bytes in flight.
+    /// Identifies the call's write in the queue of writes, by its position and size. It is set
+    /// while that write waits for the replica's capacity or for its commit, and is needed to remove
+    /// the write from the queue or from the count of bytes in flight.
     pub(super) ticket: Option<WriteTicket>,
     /// The time at which the current wait times out, if it has a timeout.
     pub(super) timer_ms: Option<u64>,
-    /// True if the call was closed but could not end at once, for example because its write is being committed. When it next runs, it ends instead of running its handler.
+    /// True if the call was closed but could not end at once, for example because its write is
+    /// being committed. When it next runs, it ends instead of running its handler.
     pub(super) is_closed: bool,
     /// The result of a closed call whose stream needs more time slices to free its state.
     pub(super) result: Option<Box<Result<Option<Response>, Error>>>,
@@ -258,7 +263,9 @@ impl ServiceCall {
         }
     }
 
-    /// Creates the call state for `envelope`, a request of the same caller that has so far waited together with this call, in a batch of gets or a group of writes. The new call waits for the same event, and inherits the start time and the measured waiting times.
+    /// Creates the call state for `envelope`, a request of the same caller that has so far waited
+    /// together with this call, in a batch of gets or a group of writes. The new call waits for the
+    /// same event, and inherits the start time and the measured waiting times.
     pub(super) fn new_sibling(
         &self,
         envelope: Arc<CallEnvelope>,
@@ -267,7 +274,8 @@ impl ServiceCall {
         let mut call = ServiceCall::new(envelope, limits, self.opened_ms);
         call.wait = self.wait;
 
-        // The permission check of `self` covered only the keys in its own request. Clear `checked_version`, so that the new call's keys are checked when it runs.
+        // The permission check of `self` covered only the keys in its own request. Clear
+        // `checked_version`, so that the new call's keys are checked when it runs.
         call.state.caller = CallerAuth { checked_version: None, ..self.state.caller };
 
         call.trace.times =
@@ -305,11 +313,14 @@ pub(super) enum CallWait {
     /// The watch stream is offloaded: the executor that has its connection sends its events, and
     /// the service does not run it.
     Offloaded,
-    /// The thread that has the connection of this watch stream has been sending its events. Waits until that thread hands the stream back, as the service has asked it to.
+    /// The thread that has the connection of this watch stream has been sending its events. Waits
+    /// until that thread hands the stream back, as the service has asked it to.
     Recall,
-    /// Waits until the client has read a stream's previous response. The stream produces its next response only then, which limits the memory that a slow client can use.
+    /// Waits until the client has read a stream's previous response. The stream produces its next
+    /// response only then, which limits the memory that a slow client can use.
     Credit,
-    /// Waits until the client has read the call's final response. Until then, the call stays open and that response counts against the memory budget.
+    /// Waits until the client has read the call's final response. Until then, the call stays open
+    /// and that response counts against the memory budget.
     Close,
 }
 

@@ -58,7 +58,8 @@ pub(super) enum Suspend {
     /// Ends the call with this error. It is the only variant after which the call does not
     /// continue.
     Fail(Error),
-    /// Requests a read index and waits until the store has applied it. The store then has all writes that were committed before now.
+    /// Requests a read index and waits until the store has applied it. The store then has all
+    /// writes that were committed before now.
     WaitForReadIndex,
     /// Proposes this write, and waits until it is applied.
     WaitForCommit(CallWrite),
@@ -71,9 +72,13 @@ pub(super) enum Suspend {
     Yield,
     /// Waits for this many milliseconds.
     Sleep(u64),
-    /// Waits until the client sends a message, a key that the call watches changes, or the optional deadline passes. That may take long, so the call first releases all memory and other shared resources that it has reserved.
+    /// Waits until the client sends a message, a key that the call watches changes, or the optional
+    /// deadline passes. That may take long, so the call first releases all memory and other shared
+    /// resources that it has reserved.
     WaitForEvent(Option<u64>),
-    /// Hands a watch stream to the thread that has its connection. That thread then builds the stream's responses, which saves the store's thread that work. The stream is taken back at the given time in milliseconds, when its next progress notification is due.
+    /// Hands a watch stream to the thread that has its connection. That thread then builds the
+    /// stream's responses, which saves the store's thread that work. The stream is taken back at
+    /// the given time in milliseconds, when its next progress notification is due.
     OffloadToWorker(OffloadedWatchers, u64),
 }
 
@@ -201,7 +206,8 @@ pub(super) struct CallerAuth {
     /// The authenticated user, or [`UserId::NOBODY`] without access control. Only a watch stream
     /// keeps running if this is an error.
     pub(super) user: Result<UserId, AuthError>,
-    /// True if the caller's token or password was accepted earlier in this call. Its expiry is then ignored, so that a token cannot expire in the middle of a call or a long-lived stream.
+    /// True if the caller's token or password was accepted earlier in this call. Its expiry is then
+    /// ignored, so that a token cannot expire in the middle of a call or a long-lived stream.
     pub(super) was_valid: bool,
     /// The version of the users and roles at the last check. The call is checked again if this is
     /// `None` or out of date.
@@ -213,7 +219,9 @@ impl CallerAuth {
         CallerAuth { user: Ok(UserId::NOBODY), was_valid: false, checked_version: None };
 }
 
-/// The state that a call keeps while it waits. Its handler is run again from the start after each wait, and finds here the client's properties, the results of finished waits (such as a read index or an applied write), and the resources that it has reserved.
+/// The state that a call keeps while it waits. Its handler is run again from the start after each
+/// wait, and finds here the client's properties, the results of finished waits (such as a read
+/// index or an applied write), and the resources that it has reserved.
 pub(super) struct CallState {
     pub(super) client: IpAddr,
     /// The client's port, which distinguishes the connections of one address.
@@ -221,13 +229,17 @@ pub(super) struct CallState {
     /// The time at which the call stops waiting. It precedes the client's deadline, so that the
     /// client gets a definite error.
     pub(super) give_up_ms: u64,
-    /// True once the store has reached the call's read index, so that a linearizable read may proceed.
+    /// True once the store has reached the call's read index, so that a linearizable read may
+    /// proceed.
     pub(super) has_read_index: bool,
-    /// True if the request is a transaction that the connection's thread has already validated and encoded for the log. The handler then proposes that encoding instead of repeating the work.
+    /// True if the request is a transaction that the connection's thread has already validated and
+    /// encoded for the log. The handler then proposes that encoding instead of repeating the work.
     pub(super) is_txn_encoded: bool,
     pub(super) copies_values: bool,
     pub(super) is_pipelined: bool,
-    /// True if the server made this call itself, for a page such as `/readyz`. Its result is ignored. So unlike a client's serializable read, it does not make this follower ask the leader for prompt commit notifications.
+    /// True if the server made this call itself, for a page such as `/readyz`. Its result is
+    /// ignored. So unlike a client's serializable read, it does not make this follower ask the
+    /// leader for prompt commit notifications.
     pub(super) is_health_check: bool,
     /// True if the caller is etcd's Go client, which hides the server's reason when an established
     /// watch is cancelled.
@@ -242,15 +254,20 @@ pub(super) struct CallState {
     pub(super) backup_format: Option<StoreFormat>,
     /// The result of the call's write, from its application until the handler takes it.
     pub(super) applied: Option<ApplyOutcome>,
-    /// The store's revision after the call's delete, if that was executed and the deleted keys are still being sent. If sending fails, the error reports this revision, so that the client does not take the delete for rejected.
+    /// The store's revision after the call's delete, if that was executed and the deleted keys are
+    /// still being sent. If sending fails, the error reports this revision, so that the client does
+    /// not take the delete for rejected.
     pub(super) executed_at: Option<Revision>,
-    /// True while the call's write is proposed but has no result, or has failed with an unknown outcome. The write may then still take effect, so the logs and the clean-up of an ending call must not treat it as failed.
+    /// True while the call's write is proposed but has no result, or has failed with an unknown
+    /// outcome. The write may then still take effect, so the logs and the clean-up of an ending
+    /// call must not treat it as failed.
     pub(super) is_write_unresolved: bool,
     /// The transport has reported that the client did not get the last response.
     pub(super) is_cancelled: bool,
     pub(super) job_result: Option<Box<AuthJobResult>>,
     pub(super) caller: CallerAuth,
-    /// The amounts that the call holds of the budgets that all clients share, such as memory for responses. Setting this to `None` releases them all.
+    /// The amounts that the call holds of the budgets that all clients share, such as memory for
+    /// responses. Setting this to `None` releases them all.
     pub(super) permits: CallPermits,
 }
 
@@ -261,7 +278,9 @@ pub(super) struct HandlerContext<'a> {
     pub(super) shared: &'a SharedHandlerState,
     pub(super) id: CallId,
     pub(super) state: &'a mut CallState,
-    /// True if the call has waited for its turn in the fair queue of runnable calls, and so may do a full share of work, such as visiting `keys_per_slice` keys. Otherwise the handler must yield before it visits more than a few keys.
+    /// True if the call has waited for its turn in the fair queue of runnable calls, and so may do
+    /// a full share of work, such as visiting `keys_per_slice` keys. Otherwise the handler must
+    /// yield before it visits more than a few keys.
     pub(super) has_time_slice: bool,
     pub(super) now_ms: u64,
 }
@@ -311,7 +330,9 @@ impl SharedHandlerState {
         self.draining_since_ms.is_none() && replica.is_ready()
     }
 
-    /// Updates `leader_seen_ms`, and returns true once for each period in which this member has had no leader for longer than an election takes. The caller then ends the calls that have etcd's `hasleader` option.
+    /// Updates `leader_seen_ms`, and returns true once for each period in which this member has had
+    /// no leader for longer than an election takes. The caller then ends the calls that have etcd's
+    /// `hasleader` option.
     pub(super) fn detect_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
         let (_, leader) = replica.raft().leadership();
         let has_leader = leader.is_some();
@@ -339,7 +360,9 @@ impl SharedHandlerState {
         }
     }
 
-    /// Returns the time until which a server that is shutting down waits for another member to become leader, so that its waiting calls can still finish. Returns `None` if no shutdown has begun.
+    /// Returns the time until which a server that is shutting down waits for another member to
+    /// become leader, so that its waiting calls can still finish. Returns `None` if no shutdown has
+    /// begun.
     pub(super) fn handover_ends_ms(&self, replica: &Replica<CallId>) -> Option<u64> {
         Some(self.draining_since_ms? + HANDOVER_MS.max(replica.timing().settle_ms()))
     }
@@ -362,7 +385,9 @@ impl CallState {
         }
     }
 
-    /// Temporarily returns what this call has reserved of the shared budgets, such as response memory, until [`resume_permits`](CallState::resume_permits). A put that is blocked for lack of space does this, so that a delete that would free space can get those budgets.
+    /// Temporarily returns what this call has reserved of the shared budgets, such as response
+    /// memory, until [`resume_permits`](CallState::resume_permits). A put that is blocked for lack
+    /// of space does this, so that a delete that would free space can get those budgets.
     pub(super) fn suspend_permits(&mut self) {
         self.permits
             .iter_mut()
@@ -370,7 +395,8 @@ impl CallState {
             .for_each(BudgetPermit::suspend);
     }
 
-    /// Reserves again the amounts that `suspend_permits` has temporarily returned to the shared budgets. Returns false if one of them is not available at once.
+    /// Reserves again the amounts that `suspend_permits` has temporarily returned to the shared
+    /// budgets. Returns false if one of them is not available at once.
     pub(super) fn resume_permits(&mut self) -> bool {
         self.permits.iter_mut().flat_map(|permits| permits.iter_mut()).all(BudgetPermit::resume)
     }
@@ -390,7 +416,8 @@ impl CallState {
 pub(super) enum ReadConsistency {
     /// The read sees all of them. It waits for a read index.
     Linearizable,
-    /// The read may miss writes that were acknowledged before it, like etcd's serializable read. It needs no quorum, and either succeeds or fails at once.
+    /// The read may miss writes that were acknowledged before it, like etcd's serializable read. It
+    /// needs no quorum, and either succeeds or fails at once.
     Stale,
 }
 
@@ -451,7 +478,9 @@ impl HandlerContext<'_> {
             return Ok(());
         }
 
-        // The store's format is too old for the request, but this member may only be behind: the client may just have run `mokv upgrade finish` through another member. So wait for a read index before rejecting the request.
+        // The store's format is too old for the request, but this member may only be behind: the
+        // client may just have run `mokv upgrade finish` through another member. So wait for a read
+        // index before rejecting the request.
         self.wait_until_readable(ReadConsistency::Linearizable)?;
         if format <= StoreFormat::AUTOMATIC {
             return Err(self.sleep_or_fail(Error::NotUpgraded));
@@ -461,7 +490,9 @@ impl HandlerContext<'_> {
 
     /// Commits the command that the closure `command` builds, and returns its result.
     ///
-    /// The first call returns `Suspend::WaitForCommit`. Once the write is applied, the handler is run again from the start, and this call then returns the result. If the write must be retried, the closure is called again.
+    /// The first call returns `Suspend::WaitForCommit`. Once the write is applied, the handler is
+    /// run again from the start, and this call then returns the result. If the write must be
+    /// retried, the closure is called again.
     pub(super) fn commit(
         &mut self,
         command: impl FnOnce(&mut Self) -> HandlerResult<Command>,
@@ -504,9 +535,12 @@ impl HandlerContext<'_> {
         if self.has_time_slice { Ok(()) } else { Err(Suspend::Yield) }
     }
 
-    /// Reserves `amount` of a budget that all clients share, such as response memory, or suspends the call until it is available. The call holds it until its client has read the response. Small responses and transactions need no reservation, so they never queue behind large ones.
+    /// Reserves `amount` of a budget that all clients share, such as response memory, or suspends
+    /// the call until it is available. The call holds it until its client has read the response.
+    /// Small responses and transactions need no reservation, so they never queue behind large ones.
     ///
-    /// If the call already holds some of this budget, the new amount replaces the old one without waiting.
+    /// If the call already holds some of this budget, the new amount replaces the old one without
+    /// waiting.
     pub(super) fn reserve(&mut self, resource: BudgetKind, amount: usize) -> HandlerResult<()> {
         let free_amount = match resource {
             BudgetKind::TxnKeys => self.shared.limits.small_txn_keys,
@@ -521,7 +555,8 @@ impl HandlerContext<'_> {
         Err(Suspend::WaitForBudget(resource, amount))
     }
 
-    /// Releases what the call has reserved of the shared budget `resource`. A stream must then reserve it again, and possibly wait, before its next response.
+    /// Releases what the call has reserved of the shared budget `resource`. A stream must then
+    /// reserve it again, and possibly wait, before its next response.
     pub(super) fn release(&mut self, resource: BudgetKind) {
         if let Some(permits) = &mut self.state.permits {
             permits[resource as usize].charge(0);

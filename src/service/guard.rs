@@ -38,10 +38,12 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::store::{ApplyOutcome, AuthError, KeyAccess, StoreError, UserPermissions, is_read_only};
 use crate::types::{Revision, UserId};
 
-/// Says whether a call is still starting, or is already running as a stream. Authorization differs: a running stream requests no read index to refresh the users and roles, and outlives its token.
+/// Says whether a call is still starting, or is already running as a stream. Authorization differs:
+/// a running stream requests no read index to refresh the users and roles, and outlives its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallPhase {
-    /// The call is about to run the function that implements its method, and has not begun a stream.
+    /// The call is about to run the function that implements its method, and has not begun a
+    /// stream.
     Handler,
     /// The stream that the handler has returned.
     Stream,
@@ -65,7 +67,9 @@ pub(super) fn authorize(
     }
 
     match cx.state.applied {
-        // The write was committed, but the store denied it when applying it, so it had no effect. This member may have proposed it with an outdated user id, since a new password changes the id. So authenticate the caller again and retry.
+        // The write was committed, but the store denied it when applying it, so it had no effect.
+        // This member may have proposed it with an outdated user id, since a new password changes
+        // the id. So authenticate the caller again and retry.
         Some(ApplyOutcome { result: Err(StoreError::Auth(error)), .. })
             if error.is_access_denied() =>
         {
@@ -100,7 +104,9 @@ pub(super) fn authorize(
     if let CallerCredential::Password(login) = credential
         && !(has_stream && cx.state.caller.was_valid)
     {
-        // Verifying a password normally waits for a read index. Use this member's local users instead for a serializable read, and for a call without keys while there is no leader. The member must still report its status then, as it does for a caller with a token.
+        // Verifying a password normally waits for a read index. Use this member's local users
+        // instead for a serializable read, and for a call without keys while there is no leader.
+        // The member must still report its status then, as it does for a caller with a token.
         let is_local =
             is_stale(request) || row.permission != RequiredPermission::Keys && !cx.has_leader();
         handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
@@ -160,13 +166,17 @@ fn authorize_before_catch_up(
     match request.method() {
         // These reveal only the members, their alarms and their status.
         MemberList | Alarm | EtcdStatus | MemberProgress | Overview => Ok(()),
-        // Let these writes pass, because every member checks their permissions when it applies them. They must not wait for this member to catch up: with a full disk it may never do so.
+        // Let these writes pass, because every member checks their permissions when it applies
+        // them. They must not wait for this member to catch up: with a full disk it may never do
+        // so.
         Set | Put | Delete | DeleteRange | LeaseRevoke => Ok(()),
         // Without a cluster or a leader these fail anyway, and their handlers give the more useful
         // error.
         Leave | MemberRemove if cx.replica.header().cluster_id == 0 => Ok(()),
         Remove | TransferLeadership | MoveLeader if !cx.has_leader() => Ok(()),
-        // A server that is still joining the cluster rejects reads, but it must be possible to remove it. So wait until it has caught up, without requesting a read index, which would fail.
+        // A server that is still joining the cluster rejects reads, but it must be possible to
+        // remove it. So wait until it has caught up, without requesting a read index, which would
+        // fail.
         Leave | MemberRemove => cx.wait_until_caught_up(),
         _ if has_stream => cx.wait_until_caught_up(),
         _ => cx.wait_until_readable(ReadConsistency::stale_if(is_stale(request))),

@@ -133,7 +133,9 @@ impl HealthPage {
             {
                 Err(Error::Refused(status.unready))
             }
-            // The liveness and alarm checks pass even if the member is recovering or rejects calls, because a restart would not help it. The read and readiness checks report those states.
+            // The liveness and alarm checks pass even if the member is recovering or rejects calls,
+            // because a restart would not help it. The read and readiness checks report those
+            // states.
             (
                 PageCheck::Responds | PageCheck::NoAlarm(_),
                 Err(Error::NotCaughtUp | Error::NotAMember | Error::NotServing(_)),

@@ -28,12 +28,17 @@ const CLIENTS: [(AgentPattern, ClientQuirk); 9] = [
 pub enum ClientQuirk {
     /// The client hides the server's reason when an established watch is cancelled.
     DropsCancelReasons,
-    /// The client may be etcd's Go client, which retries a rejected call on another member only if the error has one exact text. When this member has lost the majority, it sends that text instead of naming the cause.
+    /// The client may be etcd's Go client, which retries a rejected call on another member only if
+    /// the error has one exact text. When this member has lost the majority, it sends that text
+    /// instead of naming the cause.
     FailsOverByText,
     /// The client may be that of mökv's Go predecessor, which calls `GetServers` again only when a
     /// connection breaks.
     KeepsServerList,
-    /// The client is mökv's own. It rereads old revisions to detect that the cluster was restored to an earlier state, and learns which revisions are still readable when a watch ends as compacted. So the server must end its watch at a compacted revision, even if the watch has missed no event.
+    /// The client is mökv's own. It rereads old revisions to detect that the cluster was restored
+    /// to an earlier state, and learns which revisions are still readable when a watch ends as
+    /// compacted. So the server must end its watch at a compacted revision, even if the watch has
+    /// missed no event.
     ChecksLineage,
     /// The client displays the text of an error, and does not compare it with etcd's texts.
     ShowsErrorText,

@@ -32,7 +32,9 @@ use super::offload::OffloadedStreams;
 use crate::store::{EventCursor, EventFilter, Store, Version, WatchedHistory};
 use crate::types::Revision;
 
-/// The value of a watcher's `next` revision while its stream is handed to another thread, which sends the events and tracks the real position. It is above all real revisions, so the watcher does not count as behind.
+/// The value of a watcher's `next` revision while its stream is handed to another thread, which
+/// sends the events and tracks the real position. It is above all real revisions, so the watcher
+/// does not count as behind.
 const OFFLOADED: Revision = Revision(u64::MAX);
 /// The maximum number of watchers that one search for the slowest watchers visits.
 const LAG_SCAN_VISITS: usize = 64 << 10;
@@ -47,24 +49,33 @@ pub(super) struct WatcherRegistry<C> {
     parked: BTreeMap<u32, SmallVec<WatcherSlot, 4>>,
     /// For each prefix length, the number of watched ranges whose prefix has that length.
     prefix_lengths: BTreeMap<usize, usize>,
-    /// For each revision, the number of watchers whose unread events begin there. The lowest key shows how much history the store should keep. Watchers that have read everything and wait for a new event are not counted.
+    /// For each revision, the number of watchers whose unread events begin there. The lowest key
+    /// shows how much history the store should keep. Watchers that have read everything and wait
+    /// for a new event are not counted.
     behind: BTreeMap<Revision, usize>,
-    /// For each call, its watchers that may have new events to read. The call fetches them with `take_woken` when it next runs.
+    /// For each call, its watchers that may have new events to read. The call fetches them with
+    /// `take_woken` when it next runs.
     woken: BTreeMap<C, Vec<WatcherSlot>>,
-    /// The position of the next event in the store that `scan` will match against the waiting watchers.
+    /// The position of the next event in the store that `scan` will match against the waiting
+    /// watchers.
     scan: EventCursor,
-    /// The watchers that are still to be matched against an event, if `scan` reached its work limit in the middle of that event. Its next call continues with them.
+    /// The watchers that are still to be matched against an event, if `scan` reached its work limit
+    /// in the middle of that event. Its next call continues with them.
     waking: Option<PendingWakeups>,
     pub(super) sent_events: u64,
     pub(super) compacted_count: u64,
 }
 
-/// The waiting watchers that are still to be matched against one event. A key may have very many watchers, so this work can span several calls of `scan`.
+/// The waiting watchers that are still to be matched against one event. A key may have very many
+/// watchers, so this work can span several calls of `scan`.
 struct PendingWakeups {
     cause: WakeCause,
-    /// The hashes of the watched keys and prefixes that may match the event. Each selects a list of waiting watchers in `parked` that is still to be visited. The last one is visited next.
+    /// The hashes of the watched keys and prefixes that may match the event. Each selects a list of
+    /// waiting watchers in `parked` that is still to be visited. The last one is visited next.
     hashes: SmallVec<u32, 4>,
-    /// The number of watchers still to be matched in the list that the last of `hashes` selects. They are visited from last to first. So a `swap_remove` between two steps, which moves only the last watcher, cannot cause one to be skipped.
+    /// The number of watchers still to be matched in the list that the last of `hashes` selects.
+    /// They are visited from last to first. So a `swap_remove` between two steps, which moves only
+    /// the last watcher, cannot cause one to be skipped.
     left: usize,
 }
 
@@ -80,7 +91,8 @@ enum WakeCause {
 pub struct WatchCounts {
     /// The number of open watchers.
     pub open: usize,
-    /// The number of watchers that have not caught up with the store: they may have events that are not sent yet.
+    /// The number of watchers that have not caught up with the store: they may have events that are
+    /// not sent yet.
     pub behind: usize,
     /// The number of events that were sent since the server started.
     pub events: u64,
@@ -91,9 +103,11 @@ pub struct WatchCounts {
 /// The state of the search for the watchers that are furthest behind.
 #[derive(Default)]
 pub(super) struct LagScan {
-    /// The index in the table of watchers at which the next search for lagging watchers begins. Each search visits only a part of the table, to bound its work.
+    /// The index in the table of watchers at which the next search for lagging watchers begins.
+    /// Each search visits only a part of the table, to bound its work.
     next: usize,
-    /// The watchers that lagged most in the previous search. The next search covers another part of the table, and measures these again so that they stay in the result.
+    /// The watchers that lagged most in the previous search. The next search covers another part of
+    /// the table, and measures these again so that they stay in the result.
     slowest: Vec<WatcherSlot>,
 }
 
@@ -104,10 +118,14 @@ pub(super) struct KeyWatcher<C> {
     pub(super) filter: EventFilter,
     pub(super) state: WatchState,
     pub(super) call: C,
-    /// The first revision whose events this watcher has not read. It is not updated while the watcher waits for a matching event, so that unrelated writes cost nothing. It skips those unrelated revisions when the watcher is woken.
+    /// The first revision whose events this watcher has not read. It is not updated while the
+    /// watcher waits for a matching event, so that unrelated writes cost nothing. It skips those
+    /// unrelated revisions when the watcher is woken.
     next: Revision,
     prefix_hash: u32,
-    /// The watcher's index in its list in `WatcherRegistry::parked`, which allows removing it in constant time. It is `None` unless the watcher has read all its events and waits for the next.
+    /// The watcher's index in its list in `WatcherRegistry::parked`, which allows removing it in
+    /// constant time. It is `None` unless the watcher has read all its events and waits for the
+    /// next.
     parked_at: Option<u32>,
 }
 
@@ -156,17 +174,21 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         }
     }
 
-    /// Returns the last revision whose events have been matched against all waiting watchers. A watcher that was not woken has no unread event up to this revision.
+    /// Returns the last revision whose events have been matched against all waiting watchers. A
+    /// watcher that was not woken has no unread event up to this revision.
     pub(super) fn scanned(&self) -> Revision {
         self.scan.revision.prev()
     }
 
-    /// Returns the first revision whose events a watcher has not read. While the watcher waits for a matching event, this may be outdated.
+    /// Returns the first revision whose events a watcher has not read. While the watcher waits for
+    /// a matching event, this may be outdated.
     pub(super) fn next_revision(&self, slot: WatcherSlot) -> Revision {
         self[slot].next
     }
 
-    /// Adds a watcher for the events from revision `next` on. `last` is the store's current revision. Events are not matched while there are no watchers, so for the first watcher, matching restarts after `last`.
+    /// Adds a watcher for the events from revision `next` on. `last` is the store's current
+    /// revision. Events are not matched while there are no watchers, so for the first watcher,
+    /// matching restarts after `last`.
     pub(super) fn add(
         &mut self,
         call: C,
@@ -194,14 +216,16 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         slot
     }
 
-    /// Records that a watcher has read all events before `next`. The watcher must not be waiting in `parked`, because those watchers are not counted in `behind`, which this updates.
+    /// Records that a watcher has read all events before `next`. The watcher must not be waiting in
+    /// `parked`, because those watchers are not counted in `behind`, which this updates.
     pub(super) fn advance(&mut self, slot: WatcherSlot, next: Revision) {
         let before = std::mem::replace(&mut self[slot].next, next);
         count_up(&mut self.behind, next);
         count_down(&mut self.behind, before);
     }
 
-    /// Stops waking an up-to-date watcher for new events, because another thread takes over sending the events of its stream. Returns the revision at which that thread must begin.
+    /// Stops waking an up-to-date watcher for new events, because another thread takes over sending
+    /// the events of its stream. Returns the revision at which that thread must begin.
     pub(super) fn offload(&mut self, slot: WatcherSlot) -> Revision {
         self.unpark(slot);
         let next = self[slot].next;
@@ -209,7 +233,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         next
     }
 
-    /// Returns the watchers that wait for new events and whose filters match `event`, without waking them.
+    /// Returns the watchers that wait for new events and whose filters match `event`, without
+    /// waking them.
     pub(super) fn matching(&self, event: &Version) -> impl Iterator<Item = WatcherSlot> {
         let mut hashes = self.hashes_of(event.key());
         // Two prefixes of a key may have the same hash, and their bucket must be visited only once.
@@ -219,7 +244,9 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         parked.copied().filter(|slot| self[*slot].wants(event))
     }
 
-    /// Puts a watcher that has finished reading into `parked`, the index by which new events find their watchers. If events from its next revision on were already matched against that index, the watcher would miss them, so it is marked to read again instead.
+    /// Puts a watcher that has finished reading into `parked`, the index by which new events find
+    /// their watchers. If events from its next revision on were already matched against that index,
+    /// the watcher would miss them, so it is marked to read again instead.
     pub(super) fn park_or_wake(&mut self, slot: WatcherSlot) {
         let KeyWatcher { call, next, prefix_hash, .. } = self[slot];
         if (next, 0) < (self.scan.revision, self.scan.offset) {
@@ -231,7 +258,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         parked.push(slot);
     }
 
-    /// Marks a watcher as having events to read, if it was waiting for one. Returns true if it is the first such watcher of its call, in which case the caller must schedule that call.
+    /// Marks a watcher as having events to read, if it was waiting for one. Returns true if it is
+    /// the first such watcher of its call, in which case the caller must schedule that call.
     pub(super) fn wake(&mut self, slot: WatcherSlot) -> bool {
         if !self.unpark(slot) {
             return false;
@@ -241,7 +269,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         woken.len() == 1
     }
 
-    /// Takes the watchers of `call` that may have new events to read. No event wakes them again until the call passes them to `park_or_wake`, so it must do that for each, or `remove` it.
+    /// Takes the watchers of `call` that may have new events to read. No event wakes them again
+    /// until the call passes them to `park_or_wake`, so it must do that for each, or `remove` it.
     pub(super) fn take_woken(&mut self, call: C) -> Vec<WatcherSlot> {
         self.woken.remove(&call).unwrap_or_default()
     }
@@ -250,7 +279,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         self.woken.contains_key(&call)
     }
 
-    /// Removes a watcher and returns its filter. The watcher must not be in `woken`, the lists of watchers with new events, which would keep a dangling slot. Call `take_woken` first.
+    /// Removes a watcher and returns its filter. The watcher must not be in `woken`, the lists of
+    /// watchers with new events, which would keep a dangling slot. Call `take_woken` first.
     pub(super) fn remove(&mut self, slot: WatcherSlot) -> EventFilter {
         self.unpark(slot);
         let KeyWatcher { filter, next, .. } = self.all.remove(slot as usize);
@@ -265,7 +295,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         filter
     }
 
-    /// Removes the watchers in `others`, and those of `call` that are marked as having new events. The registry has no list of a call's remaining watchers, so the caller must pass them all.
+    /// Removes the watchers in `others`, and those of `call` that are marked as having new events.
+    /// The registry has no list of a call's remaining watchers, so the caller must pass them all.
     pub(super) fn remove_all(&mut self, call: C, others: impl Iterator<Item = WatcherSlot>) {
         for slot in BTreeSet::from_iter(others.chain(self.take_woken(call))) {
             self.remove(slot);
@@ -339,9 +370,12 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         (!self.all.is_empty()).then_some(WatchedHistory { needed, wanted, max_bytes })
     }
 
-    /// Returns the watchers that are furthest behind revision `last`, each with its lag in revisions, for `mokv top`.
+    /// Returns the watchers that are furthest behind revision `last`, each with its lag in
+    /// revisions, for `mokv top`.
     ///
-    /// To bound the work, each call examines only the next `LAG_SCAN_VISITS` slots, and the watchers that the previous call returned. The registry has no position for a stream that was handed to another thread, so `needed_by` supplies its first unsent revision.
+    /// To bound the work, each call examines only the next `LAG_SCAN_VISITS` slots, and the
+    /// watchers that the previous call returned. The registry has no position for a stream that was
+    /// handed to another thread, so `needed_by` supplies its first unsent revision.
     pub(super) fn lag_scan(
         &self,
         lag_scan: &mut LagScan,
@@ -382,7 +416,9 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         hashes.filter(|hash| self.parked.contains_key(hash)).collect()
     }
 
-    /// Wakes the waiting watchers that want the event in `waking`, or all of them if a snapshot has replaced the history. Each examined watcher uses one of `visits`. If those run out, saves the rest for the next call of `scan`.
+    /// Wakes the waiting watchers that want the event in `waking`, or all of them if a snapshot has
+    /// replaced the history. Each examined watcher uses one of `visits`. If those run out, saves
+    /// the rest for the next call of `scan`.
     fn continue_waking(
         &mut self,
         mut waking: PendingWakeups,
@@ -420,7 +456,8 @@ impl<C: Copy + Ord> WatcherRegistry<C> {
         }
     }
 
-    /// Removes a watcher from `parked`, the index of the watchers that wait for a new event, and counts it as having events to read. Returns false if it was not in that index.
+    /// Removes a watcher from `parked`, the index of the watchers that wait for a new event, and
+    /// counts it as having events to read. Returns false if it was not in that index.
     fn unpark(&mut self, slot: WatcherSlot) -> bool {
         #[cfg(test)]
         crate::store::test_counters::load(slot as usize);

@@ -34,16 +34,20 @@ const FILE: FileName = FileName::LogEnd;
 /// log.
 #[derive(Debug)]
 pub(super) struct LogEndMark {
-    /// The last durable block of the log. The next write of the end mark file will record it, so that recovery can detect a log that has lost its end.
+    /// The last durable block of the log. The next write of the end mark file will record it, so
+    /// that recovery can detect a log that has lost its end.
     wanted: LastBlock,
-    /// The log block recorded by the most recently started write of the end mark file, or `None` if that file is missing or invalid. While it lags behind `wanted`, another write is needed.
+    /// The log block recorded by the most recently started write of the end mark file, or `None` if
+    /// that file is missing or invalid. While it lags behind `wanted`, another write is needed.
     begun: Option<LastBlock>,
-    /// The log block recorded by the most recently completed write of the end mark file. Recovery can detect the loss of blocks only up to this one.
+    /// The log block recorded by the most recently completed write of the end mark file. Recovery
+    /// can detect the loss of blocks only up to this one.
     written: Option<LastBlock>,
 }
 
 impl LogEndMark {
-    /// Creates the state for a log that ends with the block `last`. `stored` is the block that the end mark file names as the log's end, if that file is valid.
+    /// Creates the state for a log that ends with the block `last`. `stored` is the block that the
+    /// end mark file names as the log's end, if that file is valid.
     pub(super) fn new(last: LastBlock, stored: Option<LastBlock>) -> LogEndMark {
         LogEndMark { wanted: last, begun: stored, written: stored }
     }
@@ -55,14 +59,16 @@ impl LogEndMark {
         }
     }
 
-    /// Returns whether `mark`, the log block that a write of the end mark file records, is missing or older than the log's last durable block.
+    /// Returns whether `mark`, the log block that a write of the end mark file records, is missing
+    /// or older than the log's last durable block.
     fn is_stale(&self, mark: Option<LastBlock>) -> bool {
         mark.is_none_or(|mark| mark.sequence < self.wanted.sequence)
     }
 }
 
 impl DurableStorage {
-    /// Returns whether the end mark file names the log's last durable block, so that recovery would detect the loss of any durable block.
+    /// Returns whether the end mark file names the log's last durable block, so that recovery would
+    /// detect the loss of any durable block.
     #[must_use]
     pub fn is_end_marked(&self) -> bool {
         !self.end_mark.is_stale(self.end_mark.written)
@@ -76,7 +82,9 @@ impl DurableStorage {
         wanted.segment == written.map_or(LastBlock::NONE.segment, |mark| mark.segment)
     }
 
-    /// Returns whether the caller should start a write of the end mark, the file that tells recovery how far the log must reach. That is so if the log has a durable block beyond the one that the last started write records.
+    /// Returns whether the caller should start a write of the end mark, the file that tells
+    /// recovery how far the log must reach. That is so if the log has a durable block beyond the
+    /// one that the last started write records.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.end_mark.is_stale(self.end_mark.begun)
@@ -105,7 +113,9 @@ impl DurableStorage {
         ops
     }
 
-    /// Records that the operations of the last [`write_end_mark`](DurableStorage::write_end_mark) are done, so the file that tells recovery how far the log must reach now names a later block.
+    /// Records that the operations of the last [`write_end_mark`](DurableStorage::write_end_mark)
+    /// are done, so the file that tells recovery how far the log must reach now names a later
+    /// block.
     pub fn end_mark_written(&mut self) {
         self.end_mark.written = self.end_mark.begun;
     }
@@ -120,7 +130,9 @@ impl DurableStorage {
     }
 }
 
-/// Checks that the log has not lost its end: it must reach the block that the end mark file of `node` records as durable. Returns that block, or `None` if the file is missing, invalid or not writable. The next write of the mark then creates the file again.
+/// Checks that the log has not lost its end: it must reach the block that the end mark file of
+/// `node` records as durable. Returns that block, or `None` if the file is missing, invalid or not
+/// writable. The next write of the mark then creates the file again.
 ///
 /// # Errors
 /// When the log, which ends with the block `last`, is shorter than the mark, or when the read fails

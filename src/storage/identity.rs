@@ -18,11 +18,13 @@ use crate::types::{ClusterId, NodeId, PaxosBallot};
 /// stored in the same field.
 const BALLOT_BIT: u64 = 1 << 63;
 
-/// The Paxos promise that a server has made while the servers agree on how to bootstrap a cluster. It is stored with the node id until the server has a cluster, so that it survives a restart.
+/// The Paxos promise that a server has made while the servers agree on how to bootstrap a cluster.
+/// It is stored with the node id until the server has a cluster, so that it survives a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StoredPromise {
     Ballot(PaxosBallot),
-    /// The two numbers that release 0.3.0 stored in place of a Paxos ballot. They are written back unchanged, and are otherwise ignored.
+    /// The two numbers that release 0.3.0 stored in place of a Paxos ballot. They are written back
+    /// unchanged, and are otherwise ignored.
     LegacyPledge([u64; 2]),
 }
 
@@ -49,7 +51,8 @@ impl ServerIdentity {
     }
 
     pub(super) fn decode(payload: &[u8]) -> Option<ServerIdentity> {
-        // The payload holds the node id and the cluster id in 16 bytes. A server without a cluster may append 16 more for the Paxos ballot that it has promised.
+        // The payload holds the node id and the cluster id in 16 bytes. A server without a cluster
+        // may append 16 more for the Paxos ballot that it has promised.
         if !matches!(payload.len(), 16 | 32) {
             return None;
         }

@@ -395,14 +395,18 @@ pub(super) fn list(disk: &impl DiskReader) -> Result<Vec<FileName>, RecoveryErro
 /// file holds data that is only written once the identity file exists.
 fn holds_history(disk: &impl DiskReader, file: FileName) -> Result<bool, RecoveryError> {
     match file {
-        // The first start creates log segment 1 before the identity file, so an interrupted start can leave it behind. It proves that a server has run only if it has data after its header.
+        // The first start creates log segment 1 before the identity file, so an interrupted start
+        // can leave it behind. It proves that a server has run only if it has data after its
+        // header.
         FileName::Segment(SegmentId(1)) => {
             let blocks = disk.read_at(file, BLOCK_BYTES as u64, wal::SEGMENT_BYTES as usize);
             let blocks = blocks.map_err(|source| RecoveryError::Read { file, source })?;
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
-        // These files do not prove that the directory's identity file was lost. Earlier releases leave them behind when they move the files of a corrupt directory aside to start with an empty one.
+        // These files do not prove that the directory's identity file was lost. Earlier releases
+        // leave them behind when they move the files of a corrupt directory aside to start with an
+        // empty one.
         FileName::LogEnd | FileName::BootstrapProposal | FileName::BootstrapProposalTemp => {
             Ok(false)
         }

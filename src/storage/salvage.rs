@@ -252,7 +252,8 @@ pub fn salvage(
         }
     }
 
-    // Intact log blocks and the names of corrupt snapshots show how far the log once reached. Report the entries up to there that the salvaged data lacks.
+    // Intact log blocks and the names of corrupt snapshots show how far the log once reached.
+    // Report the entries up to there that the salvaged data lacks.
     let highest_index = runs
         .iter()
         .map(IntactRun::last)

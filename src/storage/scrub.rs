@@ -47,7 +47,9 @@ enum ScrubTarget {
         record: usize,
         /// The offset of the copy in that file.
         offset: u64,
-        /// The number of updates that the file had received when this verification pass began. If it was updated since, the copy is skipped, because the bytes that were read may be outdated.
+        /// The number of updates that the file had received when this verification pass began. If
+        /// it was updated since, the copy is skipped, because the bytes that were read may be
+        /// outdated.
         sequence: u64,
     },
     /// The newest snapshot, which is verified up to `offset`.
@@ -63,7 +65,9 @@ enum ScrubTarget {
 /// verified, and which record copies need repair.
 #[derive(Debug)]
 pub(super) struct ScrubState {
-    /// The number of completed updates of the identity file and of the hard state file, in that order. A verification pass compares them with the updates issued so far, and skips a file that is being rewritten.
+    /// The number of completed updates of the identity file and of the hard state file, in that
+    /// order. A verification pass compares them with the updates issued so far, and skips a file
+    /// that is being rewritten.
     sequences: [u64; 2],
     /// The segment and the offset at which the durable log ends.
     log_end: (SegmentId, u64),

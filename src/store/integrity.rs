@@ -55,7 +55,9 @@ impl Store {
 }
 
 impl ViewPage {
-    /// Returns the hash of this page, which is one batch of a [read of the whole store](Store::open_state). The sum over all pages is the same on members with equal data, regardless of where their pages end, so comparing the sums detects divergence.
+    /// Returns the hash of this page, which is one batch of a [read of the whole
+    /// store](Store::open_state). The sum over all pages is the same on members with equal data,
+    /// regardless of where their pages end, so comparing the sums detects divergence.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         let numbers =

@@ -113,7 +113,8 @@ use work_meter::WorkMeter;
 /// quotas.
 #[derive(Debug)]
 pub struct Store {
-    /// The version of the rules by which commands are applied. An `Upgrade` command raises it on all members at the same log position.
+    /// The version of the rules by which commands are applied. An `Upgrade` command raises it on
+    /// all members at the same log position.
     format: StoreFormat,
     /// The last complete revision. If a command is only partly applied, the versions that it has
     /// written so far have the next revision.
@@ -128,24 +129,32 @@ pub struct Store {
     sorted_index: OnceCell<SortedIndex>,
     /// The progress of building `sorted_index`, while that is under way.
     index_builder: RefCell<Option<IndexBuilder>>,
-    /// True once `require_sorted_index` was called, or `defer_sorted_index` has dropped the sorted index to speed up recovery. The index is then not dropped again until the store is cleared, because each drop costs a full sort.
+    /// True once `require_sorted_index` was called, or `defer_sorted_index` has dropped the sorted
+    /// index to speed up recovery. The index is then not dropped again until the store is cleared,
+    /// because each drop costs a full sort.
     keeps_index: bool,
     /// The number of keys that remain in each paginated list, so that its next page need not count
     /// them again.
     page_counts: RefCell<PageCountCache>,
-    /// Every put and delete in revision order, for watches. None is missing from revision `first_event()` on. Older ones are compacted, and stay only until they are freed.
+    /// Every put and delete in revision order, for watches. None is missing from revision
+    /// `first_event()` on. Older ones are compacted, and stay only until they are freed.
     events: BlockDeque<Version, EventIndex>,
     /// Tracks the compacted revision, and the readers that keep older history from being freed.
     retention: HistoryRetention,
-    /// Key ranges that cover the deletes that were compacted and freed. They let a watch resume from a compacted revision if none of its keys was deleted since.
+    /// Key ranges that cover the deletes that were compacted and freed. They let a watch resume
+    /// from a compacted revision if none of its keys was deleted since.
     delete_summary: DeleteSummary,
     leases: LeaseTable,
     auth: AuthStore,
-    /// The revision of the last put. It shows without a scan that all later revisions have only deletes.
+    /// The revision of the last put. It shows without a scan that all later revisions have only
+    /// deletes.
     last_put: Revision,
-    /// The command that used up its work budget and is only partly applied, if any. It must be resumed to completion before another command begins.
+    /// The command that used up its work budget and is only partly applied, if any. It must be
+    /// resumed to completion before another command begins.
     paused: Option<PausedCommand>,
-    /// A running count of the store's effort, in visited keys. A long command or read pauses when the count reaches a limit that the caller gives, so that it does not block the thread. See [`work`](Store::work).
+    /// A running count of the store's effort, in visited keys. A long command or read pauses when
+    /// the count reaches a limit that the caller gives, so that it does not block the thread. See
+    /// [`work`](Store::work).
     work: WorkMeter,
     /// True while a snapshot is being loaded, and the store holds only a part of it.
     is_loading: bool,
@@ -309,7 +318,9 @@ impl Store {
         Store { changes: is_enabled.then(PublishedChanges::default), ..self }
     }
 
-    /// Sets the maximum number of key ranges in which a new store remembers its compacted deletes, for watches that resume from a compacted revision. At the maximum, ranges are merged. The simulator uses a small number, so that short runs exercise that merging.
+    /// Sets the maximum number of key ranges in which a new store remembers its compacted deletes,
+    /// for watches that resume from a compacted revision. At the maximum, ranges are merged. The
+    /// simulator uses a small number, so that short runs exercise that merging.
     #[must_use]
     pub fn with_summary_ranges(self, max_ranges: usize) -> Store {
         Store { delete_summary: DeleteSummary::new(max_ranges, self.delete_summary.floor), ..self }
@@ -368,7 +379,9 @@ impl Store {
             Command::Quota(quota) => return self.begin_quota(quota, pause_at),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            // A compaction without a user is the leader's automatic one, after which the store still remembers roughly which keys were deleted, so that watches can resume. A client's compaction erases those key names too, because they may be secret.
+            // A compaction without a user is the leader's automatic one, after which the store
+            // still remembers roughly which keys were deleted, so that watches can resume. A
+            // client's compaction erases those key names too, because they may be secret.
             Command::Compact(revision) if user.is_none() => self.compact(revision),
             Command::Compact(revision) => self.compact_on_request(revision),
             Command::Set { .. } | Command::SetAsUser { .. } => {
@@ -484,7 +497,8 @@ impl Store {
     }
 
     fn continue_txn(&mut self, mut txn: RunningTxn, pause_at: u64) -> Option<ApplyOutcome> {
-        // After a recovery, the sorted index that range operations need may still be under construction. Finish building it before the transaction runs.
+        // After a recovery, the sorted index that range operations need may still be under
+        // construction. Finish building it before the transaction runs.
         let result = if self.advance_sort(pause_at) {
             txn.advance(self, pause_at).transpose()
         } else {
@@ -525,11 +539,14 @@ impl Store {
         self.finish(Err(error.into()))
     }
 
-    /// Completes a command, and returns its outcome with the current revision. Also records the size of the history at this revision, from which automatic compaction chooses how far to compact.
+    /// Completes a command, and returns its outcome with the current revision. Also records the
+    /// size of the history at this revision, from which automatic compaction chooses how far to
+    /// compact.
     fn finish(&mut self, result: Result<CommandEffect, StoreError>) -> ApplyOutcome {
         debug_assert!(self.paused.is_none(), "a paused command cannot finish");
 
-        // In the store format of release 0.1, past revisions cannot be read, so every revision counts as compacted at once.
+        // In the store format of release 0.1, past revisions cannot be read, so every revision
+        // counts as compacted at once.
         if self.format == StoreFormat::FIRST {
             self.retention.compacted = self.revision;
         }
@@ -555,7 +572,10 @@ impl Store {
 
     /// Switches to a later store format, the version of the rules for applying commands.
     ///
-    /// Snapshots in `StoreFormat::FIRST` have no history, so members that replayed the log know past changes that members that loaded a snapshot do not. An upgrade from that format therefore advances the revision and starts the history there, which makes it the same on all members.
+    /// Snapshots in `StoreFormat::FIRST` have no history, so members that replayed the log know
+    /// past changes that members that loaded a snapshot do not. An upgrade from that format
+    /// therefore advances the revision and starts the history there, which makes it the same on all
+    /// members.
     fn upgrade(&mut self, format: StoreFormat) {
         if self.format == StoreFormat::FIRST && format > StoreFormat::FIRST {
             let is_new = self.revision == Revision(0);
@@ -590,11 +610,15 @@ impl Store {
         Ok(CommandEffect::Unchanged)
     }
 
-    /// Compacts at a client's request. After an automatic compaction, the store still remembers roughly which keys were deleted, so that a watch on other keys can resume from a compacted revision. This function also erases those key names up to `revision`, because they may be secret. Watches from before `revision` are then cancelled, as in etcd.
+    /// Compacts at a client's request. After an automatic compaction, the store still remembers
+    /// roughly which keys were deleted, so that a watch on other keys can resume from a compacted
+    /// revision. This function also erases those key names up to `revision`, because they may be
+    /// secret. Watches from before `revision` are then cancelled, as in etcd.
     fn compact_on_request(&mut self, revision: Revision) -> Result<CommandEffect, StoreError> {
         let result = self.compact(revision);
 
-        // Erase the names of deleted keys even if the request failed because `revision` was already compacted. Nothing was deleted before revision 2, which is that of the first write.
+        // Erase the names of deleted keys even if the request failed because `revision` was already
+        // compacted. Nothing was deleted before revision 2, which is that of the first write.
         if (Revision(2)..=self.compacted()).contains(&revision) {
             self.erase_deleted_key_names(revision);
         }
@@ -694,7 +718,10 @@ impl Store {
             .sum()
     }
 
-    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision. The simulator uses it to check that members agree. Deletes at the compacted revision itself are excluded, because a member that is short of space may have [freed them early](Store::discard_trailing_deletes).
+    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted
+    /// revision. The simulator uses it to check that members agree. Deletes at the compacted
+    /// revision itself are excluded, because a member that is short of space may have [freed them
+    /// early](Store::discard_trailing_deletes).
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();

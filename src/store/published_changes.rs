@@ -9,7 +9,9 @@ pub struct PublishedChanges {
     /// True if the store was cleared before these changes, so the workers must first clear their
     /// copies of the keys.
     pub is_cleared: bool,
-    /// Each new version, with the memory that stays allocated until a worker thread has applied it to its own table of keys. That is the size of the version plus that of the one that it replaces, to which the worker refers until then.
+    /// Each new version, with the memory that stays allocated until a worker thread has applied it
+    /// to its own table of keys. That is the size of the version plus that of the one that it
+    /// replaces, to which the worker refers until then.
     pub versions: Vec<(Version, usize)>,
 }
 

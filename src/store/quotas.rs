@@ -52,7 +52,9 @@ pub(super) struct PrefixQuotas {
     /// quota on `/a/` encloses one on `/a/b/`.
     parents: Vec<Option<usize>>,
     prefix_bytes: usize,
-    /// If true, usage is still tracked, but no write is rejected. It is set for replaying a log salvaged from a corrupt directory, which may lack the deletes that made room for later writes.
+    /// If true, usage is still tracked, but no write is rejected. It is set for replaying a log
+    /// salvaged from a corrupt directory, which may lack the deletes that made room for later
+    /// writes.
     is_waived: bool,
 }
 

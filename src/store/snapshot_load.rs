@@ -13,7 +13,8 @@ use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{AuthSnapshotPart, HistoryStart, Revision, SnapshotSection, StoreFormat};
 
-/// Stored in `delete_summary.floor` when a snapshot begins to load. The snapshot's summary of compacted deletes overwrites it, so `finish_load` can tell whether the snapshot had one.
+/// Stored in `delete_summary.floor` when a snapshot begins to load. The snapshot's summary of
+/// compacted deletes overwrites it, so `finish_load` can tell whether the snapshot had one.
 const NO_SUMMARY: Revision = Revision(u64::MAX);
 
 impl Store {
@@ -52,7 +53,8 @@ impl Store {
         }
     }
 
-    /// Appends a loaded version to the queue of puts and deletes that watches read, unless it is older than the compacted revision, before which that queue holds nothing.
+    /// Appends a loaded version to the queue of puts and deletes that watches read, unless it is
+    /// older than the compacted revision, before which that queue holds nothing.
     fn load_event(&mut self, version: &Version) {
         if self.format == StoreFormat::FIRST || version.revision() < self.retention.compacted {
             return;
@@ -82,12 +84,15 @@ impl Store {
         }
     }
 
-    /// Completes the loading of a snapshot. Determines the first revision at which a watch may start, which depends on the puts and deletes that the snapshot contained.
+    /// Completes the loading of a snapshot. Determines the first revision at which a watch may
+    /// start, which depends on the puts and deletes that the snapshot contained.
     pub fn finish_load(&mut self) {
         self.is_loading = false;
         self.retention.events_since_trim = 0;
 
-        // A watch may normally start at the compacted revision. But if that revision had only deletes, the member that wrote the snapshot may have left them out. Watches must then start after it.
+        // A watch may normally start at the compacted revision. But if that revision had only
+        // deletes, the member that wrote the snapshot may have left them out. Watches must then
+        // start after it.
         let has_events =
             self.events.get(0).is_some_and(|first| first.revision() == self.retention.compacted);
         if !has_events && self.retention.compacted > Revision(1) {
@@ -98,7 +103,10 @@ impl Store {
         self.retention.last_released = self.retention.compacted;
         self.retention.sample_size(self.revision);
 
-        // A watch can resume from a compacted revision only if all deletes since then are known. `floor` is the first such revision. If the snapshot had no summary of compacted deletes, only the deletes among its events are known. Otherwise the summary states its own floor, which may be at most one past the compacted revision.
+        // A watch can resume from a compacted revision only if all deletes since then are known.
+        // `floor` is the first such revision. If the snapshot had no summary of compacted deletes,
+        // only the deletes among its events are known. Otherwise the summary states its own floor,
+        // which may be at most one past the compacted revision.
         let has_summary = self.delete_summary.floor != NO_SUMMARY;
         let max_floor = if has_summary { self.compacted().next() } else { self.first_event() };
         self.delete_summary.floor = self.delete_summary.floor.min(max_floor);

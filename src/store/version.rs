@@ -440,13 +440,13 @@ mod tests {
             key in proptest::collection::vec(any::<u8>(), 1..40),
             value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..2 * MIN_SHARED_BYTES)),
             revision in 1u64..1 << 48,
-            overwrite_field_bytes in proptest::option::of((1u64..1 << 48, 1u64..u64::MAX)),
+            history in proptest::option::of((1u64..1 << 48, 1u64..u64::MAX)),
             lease: i64,
         ) {
-            let (created, writes) = match (overwrite_field_bytes, &value) {
+            let (created, writes) = match (history, &value) {
                 (_, None) => (0, 0),
                 (None, Some(_)) => (revision, 1),
-                (Some(overwrite_field_bytes), Some(_)) => overwrite_field_bytes,
+                (Some(history), Some(_)) => history,
             };
             let item = VersionFields {
                 key: &key,

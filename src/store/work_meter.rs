@@ -64,7 +64,10 @@ impl WorkMeter {
         one[equal * COMPARED_BYTES_PER_UNIT..].cmp(&other[equal * COMPARED_BYTES_PER_UNIT..])
     }
 
-    /// Calls `visit` on each element until it returns false, and adds one unit of work per element. If the total work reaches `pause_at` first, returns the first unvisited element, so that the caller can yield and continue there later. The first element is always visited, which guarantees progress.
+    /// Calls `visit` on each element until it returns false, and adds one unit of work per element.
+    /// If the total work reaches `pause_at` first, returns the first unvisited element, so that the
+    /// caller can yield and continue there later. The first element is always visited, which
+    /// guarantees progress.
     pub(super) fn walk<T>(
         &self,
         elements: impl Iterator<Item = T>,

@@ -122,7 +122,8 @@ impl Store {
     /// place of `old` in the sorted index.
     fn move_to_history(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
         self.sizes.subtract(&old);
-        // The replaced version now counts toward the memory of the history. A tombstone has counted toward it since it was written, so it must not be added twice.
+        // The replaced version now counts toward the memory of the history. A tombstone has counted
+        // toward it since it was written, so it must not be added twice.
         if !old.is_deleted() {
             self.retention.add_history(old.memory_bytes());
         }

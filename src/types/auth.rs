@@ -80,13 +80,15 @@ pub struct AuthSnapshotPart {
     /// The revision that etcd's `AuthStatus` reports.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// The total number of changes to users, roles and the other access control state. Each auth token records this number when it is issued, to be compared with `token_key_version`.
+    /// The total number of changes to users, roles and the other access control state. Each auth
+    /// token records this number when it is issued, to be compared with `token_key_version`.
     #[prost(uint64, tag = "3")]
     pub version: u64,
     /// The key that signs auth tokens. Backups omit it.
     #[prost(bytes = "bytes", tag = "4")]
     pub token_key: Bytes,
-    /// The value of `version`, the count of access control changes, when the current token signing key was set. Tokens that were issued at an earlier version are rejected.
+    /// The value of `version`, the count of access control changes, when the current token signing
+    /// key was set. Tokens that were issued at an earlier version are rejected.
     #[prost(uint64, tag = "5")]
     pub token_key_version: u64,
     /// The users in this part.

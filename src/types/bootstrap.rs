@@ -32,12 +32,16 @@ pub struct ClusterProposal {
     /// The hash of the backup that the cluster's data comes from, or 0 if the cluster starts empty.
     #[prost(fixed64, tag = "3")]
     pub origin: u64,
-    /// The hash, compacted revision and format of the restored backup data that the new cluster starts with; `None` if it starts empty. An initial member whose own data differs receives a snapshot from the leader.
+    /// The hash, compacted revision and format of the restored backup data that the new cluster
+    /// starts with; `None` if it starts empty. An initial member whose own data differs receives a
+    /// snapshot from the leader.
     #[prost(message, optional, tag = "4")]
     pub state: Option<RestoredState>,
 }
 
-/// A fingerprint of a store that was restored from a backup. Servers that form a cluster compare it to tell whether they start with identical data. The backup's hash is not enough, because two restores of one backup can keep different amounts of history.
+/// A fingerprint of a store that was restored from a backup. Servers that form a cluster compare it
+/// to tell whether they start with identical data. The backup's hash is not enough, because two
+/// restores of one backup can keep different amounts of history.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct RestoredState {
     /// The hash of the revision, keys, history, leases and users.
@@ -62,7 +66,8 @@ pub struct AcceptorState {
     /// The last ballot in which the server has accepted a proposal.
     #[prost(message, required, tag = "2")]
     pub accepted: PaxosBallot,
-    /// The cluster id and first log entry that this Paxos acceptor accepted in the ballot `accepted`; `None` if it has accepted no proposal yet.
+    /// The cluster id and first log entry that this Paxos acceptor accepted in the ballot
+    /// `accepted`; `None` if it has accepted no proposal yet.
     #[prost(message, optional, tag = "3")]
     pub entry: Option<ClusterProposal>,
 }
@@ -91,7 +96,9 @@ impl AcceptorState {
         AcceptorState::decode(bytes).ok().filter(AcceptorState::is_valid)
     }
 
-    /// Returns whether a correct Paxos acceptor could have this state. For example, its accepted ballot must not exceed its promised one, and an accepted proposal must have a well-formed configuration of voters only. State from the disk or from a peer is rejected otherwise.
+    /// Returns whether a correct Paxos acceptor could have this state. For example, its accepted
+    /// ballot must not exceed its promised one, and an accepted proposal must have a well-formed
+    /// configuration of voters only. State from the disk or from a peer is rejected otherwise.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_valid_entry = |entry: &ClusterProposal| {

@@ -17,11 +17,16 @@
 
 use super::{MAX_BUMPED_REVISION, Revision};
 
-/// The start of 2026, in Unix milliseconds. After a restore, the store's new revision is derived from the time that has passed since then.
+/// The start of 2026, in Unix milliseconds. After a restore, the store's new revision is derived
+/// from the time that has passed since then.
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// After a restore, the store continues at a revision derived from the wall clock, at this many revisions per millisecond. That exceeds any cluster's average write rate, so the result is above every revision that clients have seen.
+/// After a restore, the store continues at a revision derived from the wall clock, at this many
+/// revisions per millisecond. That exceeds any cluster's average write rate, so the result is above
+/// every revision that clients have seen.
 const REVISIONS_PER_MS: u64 = 100;
-/// A restore normally raises the revision to a value derived from the wall clock. If the store's revision is already above that value, it is raised by at least this much instead, which covers a day of lost writes at 11,000 per second.
+/// A restore normally raises the revision to a value derived from the wall clock. If the store's
+/// revision is already above that value, it is raised by at least this much instead, which covers a
+/// day of lost writes at 11,000 per second.
 const FALLBACK_INCREASE: u64 = 1_000_000_000;
 
 /// A request to raise the store's revision above any that clients may have seen. This also discards
@@ -53,28 +58,39 @@ pub enum BumpError {
 impl RevisionBump {
     /// Leaves the store's revision unchanged and keeps its history, like `--bump-revision=0`.
     pub const NONE: RevisionBump = RevisionBump { min_increase: 0, unix_ms: 0 };
-    /// The default of `--bump-revision`, the minimum amount by which a restore raises the store's revision. Any raise satisfies it, so the new revision is simply the one derived from the wall clock.
+    /// The default of `--bump-revision`, the minimum amount by which a restore raises the store's
+    /// revision. Any raise satisfies it, so the new revision is simply the one derived from the
+    /// wall clock.
     pub const DEFAULT_MIN_INCREASE: u64 = 1;
 
-    /// Returns a request to raise the store's revision to the value derived from the wall clock `unix_ms`. Returns [`RevisionBump::NONE`], which changes nothing, if the current `revision` is not at least two below that value.
+    /// Returns a request to raise the store's revision to the value derived from the wall clock
+    /// `unix_ms`. Returns [`RevisionBump::NONE`], which changes nothing, if the current `revision`
+    /// is not at least two below that value.
     #[must_use]
     pub fn to_clock(revision: Revision, unix_ms: u64) -> RevisionBump {
         let bump = RevisionBump { min_increase: RevisionBump::DEFAULT_MIN_INCREASE, unix_ms };
         if bump.is_clock_ahead_of(revision) { bump } else { RevisionBump::NONE }
     }
 
-    /// Returns the compacted revision of a store whose revision was raised to `revision` by a restore or a forced recovery. It is one less, so that a client can list keys at `revision` and then watch from there without being cancelled.
+    /// Returns the compacted revision of a store whose revision was raised to `revision` by a
+    /// restore or a forced recovery. It is one less, so that a client can list keys at `revision`
+    /// and then watch from there without being cancelled.
     #[must_use]
     pub fn compacted_at(revision: Revision) -> Revision {
         revision.prev()
     }
 
-    /// Returns whether the revision derived from the wall clock is high enough to be the new revision of a store that is at `revision`. It must be at least two above, because the revision just before it becomes the compacted revision, and must have no events either.
+    /// Returns whether the revision derived from the wall clock is high enough to be the new
+    /// revision of a store that is at `revision`. It must be at least two above, because the
+    /// revision just before it becomes the compacted revision, and must have no events either.
     fn is_clock_ahead_of(self, revision: Revision) -> bool {
         RevisionBump::compacted_at(Revision(clock_revision(self.unix_ms))) > revision
     }
 
-    /// Returns the revision at which a store that is at `revision` continues after a restore or a forced recovery. It is derived from the wall clock, so that revisions that clients saw before the data loss are not reused. With a `min_increase` of 0, the revision stays unchanged.
+    /// Returns the revision at which a store that is at `revision` continues after a restore or a
+    /// forced recovery. It is derived from the wall clock, so that revisions that clients saw
+    /// before the data loss are not reused. With a `min_increase` of 0, the revision stays
+    /// unchanged.
     ///
     /// # Errors
     /// When the new revision would exceed [`MAX_BUMPED_REVISION`].
@@ -89,7 +105,9 @@ impl RevisionBump {
             return Err(BumpError::ClockTooFarAhead);
         }
 
-        // Normally the new revision is derived from the wall clock. If that would not exceed the store's revision, add a large constant to the revision instead, plus a clock-dependent offset so that two restores of the same backup still get different revisions.
+        // Normally the new revision is derived from the wall clock. If that would not exceed the
+        // store's revision, add a large constant to the revision instead, plus a clock-dependent
+        // offset so that two restores of the same backup still get different revisions.
         let start = if self.is_clock_ahead_of(revision) {
             clock_revision
         } else {
@@ -99,7 +117,9 @@ impl RevisionBump {
             return Err(BumpError::RevisionTooHigh(revision));
         };
 
-        // `start`, the clock-dependent new revision, may be less than `--bump-revision` above the old one. Then add the requested increase to `start`, not to the old revision, which would make every restore of the same backup continue at the same revision.
+        // `start`, the clock-dependent new revision, may be less than `--bump-revision` above the
+        // old one. Then add the requested increase to `start`, not to the old revision, which would
+        // make every restore of the same backup continue at the same revision.
         if min_increase <= start - revision.0 {
             Ok(Revision(start))
         } else if min_increase <= max_increase {
@@ -110,7 +130,9 @@ impl RevisionBump {
     }
 }
 
-/// Returns the revision at which a store continues if it is restored at the wall-clock time `unix_ms`. It grows faster than clusters write on average, so it exceeds the revisions that clients saw before the restore.
+/// Returns the revision at which a store continues if it is restored at the wall-clock time
+/// `unix_ms`. It grows faster than clusters write on average, so it exceeds the revisions that
+/// clients saw before the restore.
 fn clock_revision(unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
 }

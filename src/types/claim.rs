@@ -32,13 +32,19 @@ pub struct LockClaim {
     /// The value of the key. `None` keeps the value of an existing key.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: Option<Bytes>,
-    /// The unique id of the `Lock` or `Campaign` call. The store records it with the key, and deletes the key only once all calls recorded there were cancelled.
+    /// The unique id of the `Lock` or `Campaign` call. The store records it with the key, and
+    /// deletes the key only once all calls recorded there were cancelled.
     #[prost(uint64, tag = "4")]
     pub id: u64,
-    /// The value that the store's cancellation counter had when this command was proposed. Cancelling a `Lock` or `Campaign` call whose command may still be in flight raises the counter. Commands with a lower value are ignored, so that a cancelled call cannot join the lock's queue afterwards.
+    /// The value that the store's cancellation counter had when this command was proposed.
+    /// Cancelling a `Lock` or `Campaign` call whose command may still be in flight raises the
+    /// counter. Commands with a lower value are ignored, so that a cancelled call cannot join the
+    /// lock's queue afterwards.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
-    /// The id of an earlier `Lock` or `Campaign` call with the same key that has already obtained the lock, if there is one. If the store still lists that call for the key, it stops tracking the key's calls, so that cancelling one of them never deletes a key that holds the lock.
+    /// The id of an earlier `Lock` or `Campaign` call with the same key that has already obtained
+    /// the lock, if there is one. If the store still lists that call for the key, it stops tracking
+    /// the key's calls, so that cancelling one of them never deletes a key that holds the lock.
     #[prost(uint64, optional, tag = "6")]
     pub granted: Option<u64>,
 }
@@ -53,23 +59,32 @@ pub struct ClaimWithdrawal {
     /// The id of the `Lock` or `Campaign` call that ended without obtaining the lock.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Raises the store's cancellation counter to at least this number. Each command that queues a `Lock` or `Campaign` call carries the counter's value from when it was proposed, and is ignored if that is lower. So the cancelled call's own command has no effect if it reaches the log after this one.
+    /// Raises the store's cancellation counter to at least this number. Each command that queues a
+    /// `Lock` or `Campaign` call carries the counter's value from when it was proposed, and is
+    /// ignored if that is lower. So the cancelled call's own command has no effect if it reaches
+    /// the log after this one.
     #[prost(uint64, tag = "3")]
     pub min_epoch: u64,
 }
 
-/// Snapshot data that lists which `Lock` and `Campaign` calls wait with which key, so that a key is deleted only when its last call is cancelled. A long list is split over several of these messages.
+/// Snapshot data that lists which `Lock` and `Campaign` calls wait with which key, so that a key is
+/// deleted only when its last call is cancelled. A long list is split over several of these
+/// messages.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimSnapshotPart {
-    /// The store's cancellation counter. A command that queues a `Lock` or `Campaign` call is ignored if it was proposed at a lower value, so that it cannot take effect after its own cancellation. Every part of the snapshot repeats it.
+    /// The store's cancellation counter. A command that queues a `Lock` or `Campaign` call is
+    /// ignored if it was proposed at a lower value, so that it cannot take effect after its own
+    /// cancellation. Every part of the snapshot repeats it.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The waiting `Lock` and `Campaign` calls in this part of the snapshot, each as its key and its id.
+    /// The waiting `Lock` and `Campaign` calls in this part of the snapshot, each as its key and
+    /// its id.
     #[prost(message, repeated, tag = "2")]
     pub claims: Vec<StoredClaim>,
 }
 
-/// A snapshot's record that one `Lock` or `Campaign` call waits with a key. A cancelled call and its retry can share a key, so the key is deleted only when the last such record is removed.
+/// A snapshot's record that one `Lock` or `Campaign` call waits with a key. A cancelled call and
+/// its retry can share a key, so the key is deleted only when the last such record is removed.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StoredClaim {
     /// The key with which the `Lock` or `Campaign` call queues for the lock or election.
@@ -81,7 +96,9 @@ pub struct StoredClaim {
 }
 
 impl LockClaim {
-    /// Returns the transaction that queues a `Lock` or `Campaign` call. It puts the call's key, unless the key exists and has `value` (any value, if that is `None`). In both cases it then reads the key's metadata.
+    /// Returns the transaction that queues a `Lock` or `Campaign` call. It puts the call's key,
+    /// unless the key exists and has `value` (any value, if that is `None`). In both cases it then
+    /// reads the key's metadata.
     #[must_use]
     pub fn txn(&self) -> TxnRequest {
         let (target, result, expected) = match self.value.clone() {

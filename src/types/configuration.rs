@@ -64,7 +64,8 @@ pub struct Configuration {
     pub outgoing: BTreeSet<NodeId>,
     /// The members that receive the log and do not vote. Disjoint from `voters`.
     pub learners: BTreeSet<NodeId>,
-    /// The name and addresses of each member. The keys are exactly the ids in `voters`, `outgoing` and `learners`.
+    /// The name and addresses of each member. The keys are exactly the ids in `voters`, `outgoing`
+    /// and `learners`.
     pub members: BTreeMap<NodeId, ClusterMember>,
     /// The ids of the most recently removed members, oldest first. In a joint configuration,
     /// `outgoing` may still contain them.

@@ -195,7 +195,8 @@ impl Entry {
         Ok(Entry { record: bytes.split_to(len) })
     }
 
-    /// Creates an entry from a byte-for-byte copy of an existing entry's encoding. Those bytes are known to be valid, so the checksum is not verified again.
+    /// Creates an entry from a byte-for-byte copy of an existing entry's encoding. Those bytes are
+    /// known to be valid, so the checksum is not verified again.
     #[must_use]
     pub fn from_copy(record: Bytes) -> Entry {
         assert!(Entry::peek_len(&record) == Ok(record.len()), "the copy has the wrong length");

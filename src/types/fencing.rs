@@ -25,6 +25,7 @@ pub struct ForeignDial {
 pub struct SuccessorCluster {
     /// The id of the new cluster.
     pub cluster: ClusterId,
-    /// The member of the old cluster on which `force-new-cluster` was run, and the last entry of its log that the new cluster has kept.
+    /// The member of the old cluster on which `force-new-cluster` was run, and the last entry of
+    /// its log that the new cluster has kept.
     pub predecessor: PredecessorLog,
 }

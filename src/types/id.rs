@@ -28,23 +28,31 @@ pub struct Revision(pub u64);
 pub struct StoreFormat(pub u8);
 
 impl StoreFormat {
-    /// The oldest store format, that of release 0.1. It has only sets and deletes of single keys, and keeps no old versions. Every command raises the revision, even if it changes nothing.
+    /// The oldest store format, that of release 0.1. It has only sets and deletes of single keys,
+    /// and keeps no old versions. Every command raises the revision, even if it changes nothing.
     pub const FIRST: StoreFormat = StoreFormat(0);
     /// Adds key versions, transactions and compaction.
     pub const VERSIONED: StoreFormat = StoreFormat(1);
-    /// From this store format on, the number of keys that one transaction may visit is limited. The start key of a range may also be longer than the longest allowed key.
+    /// From this store format on, the number of keys that one transaction may visit is limited. The
+    /// start key of a range may also be longer than the longest allowed key.
     pub const METERED_TXNS: StoreFormat = StoreFormat(2);
     /// Adds leases.
     pub const LEASES: StoreFormat = StoreFormat(2);
     /// Adds users and roles. A command may name the user who sent it.
     pub const AUTH: StoreFormat = StoreFormat(2);
-    /// From this store format on, the log records which `Lock` and `Campaign` calls wait with which key, so that cancelling a call does not delete a key that its retry still needs.
+    /// From this store format on, the log records which `Lock` and `Campaign` calls wait with which
+    /// key, so that cancelling a call does not delete a key that its retry still needs.
     pub const LOCK_CLAIMS: StoreFormat = StoreFormat(3);
     /// From this store format on, a transaction may be larger than etcd's default limits allow.
     pub const LARGE_TXNS: StoreFormat = StoreFormat(3);
-    /// From this store format on, a transaction that goes through the log may compare only a limited number of bytes to sort range results by value, so that it cannot delay other writes for long.
+    /// From this store format on, a transaction that goes through the log may compare only a
+    /// limited number of bytes to sort range results by value, so that it cannot delay other writes
+    /// for long.
     pub const METERED_SORTS: StoreFormat = StoreFormat(4);
-    /// From this store format on, key prefixes can have size quotas, and the store records the user who was granted each lease. Snapshots contain both. They also list the key ranges with compacted deletes, which lets a watch start below the compacted revision if it missed no event.
+    /// From this store format on, key prefixes can have size quotas, and the store records the user
+    /// who was granted each lease. Snapshots contain both. They also list the key ranges with
+    /// compacted deletes, which lets a watch start below the compacted revision if it missed no
+    /// event.
     pub const QUOTAS: StoreFormat = StoreFormat(5);
     /// Allows a nested transaction to delete a key that an earlier nested transaction has put.
     pub const PUT_THEN_DELETE: StoreFormat = StoreFormat(5);
@@ -55,7 +63,8 @@ impl StoreFormat {
     /// supports it, so a rollback stays possible. Later formats are only used once the operator
     /// finalizes the upgrade.
     pub const AUTOMATIC: StoreFormat = StoreFormat(5);
-    /// The newest store format that this release can apply. It has the same features as format 5, and a cluster uses it only once the operator finalizes the upgrade.
+    /// The newest store format that this release can apply. It has the same features as format 5,
+    /// and a cluster uses it only once the operator finalizes the upgrade.
     pub const LATEST: StoreFormat = StoreFormat(6);
 }
 

@@ -37,7 +37,9 @@ const MAX_PREDECESSORS: usize = 8;
 /// numbers are part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct MemberList {
-    /// The members that were added but have not started, and the running members whose etcd member id or URLs need storing. A member has no entry if its member id equals its node id and its URLs follow from its addresses.
+    /// The members that were added but have not started, and the running members whose etcd member
+    /// id or URLs need storing. A member has no entry if its member id equals its node id and its
+    /// URLs follow from its addresses.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<MemberEntry>,
     /// The ids of the nodes that `MemberRemove` has removed, oldest first. Nodes that were removed
@@ -49,7 +51,9 @@ pub struct MemberList {
     /// server may join from these until `MemberAdd` names them again.
     #[prost(string, repeated, tag = "3")]
     pub banned_addrs: Vec<String>,
-    /// The hash of the backup that the cluster was restored from, or 0 if it was not restored. By it, a server that was restored from the same backup recognizes the cluster that it should join.
+    /// The hash of the backup that the cluster was restored from, or 0 if it was not restored. By
+    /// it, a server that was restored from the same backup recognizes the cluster that it should
+    /// join.
     #[prost(fixed64, tag = "4")]
     pub origin: u64,
     /// The clusters that `force-new-cluster` has replaced with this one, oldest first.
@@ -73,13 +77,15 @@ pub struct PredecessorLog {
     /// The term of the last log entry that the new cluster has kept from the replaced one.
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// The store's revision after the last log entry that the new cluster has kept from the replaced one.
+    /// The store's revision after the last log entry that the new cluster has kept from the
+    /// replaced one.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
 }
 
 impl PredecessorLog {
-    /// Returns the protobuf encoding, which the peer handshake sends to a member of the replaced cluster to make it stop.
+    /// Returns the protobuf encoding, which the peer handshake sends to a member of the replaced
+    /// cluster to make it stop.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         self.encode_to_vec()
@@ -98,10 +104,12 @@ pub struct MemberEntry {
     /// The member id.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The node id (the random id of a data directory) of the server that acts as this member. It is 0 while the member has been added but its server has not joined yet.
+    /// The node id (the random id of a data directory) of the server that acts as this member. It
+    /// is 0 while the member has been added but its server has not joined yet.
     #[prost(fixed64, tag = "2")]
     pub node: u64,
-    /// The name of a member that was listed when the cluster was created, but whose server has not joined yet.
+    /// The name of a member that was listed when the cluster was created, but whose server has not
+    /// joined yet.
     #[prost(string, tag = "3")]
     pub name: String,
     /// The peer URLs in the member list.
@@ -127,37 +135,50 @@ pub struct PeerInfo {
     /// The server's URLs for clients.
     #[prost(string, repeated, tag = "2")]
     pub client_urls: Vec<String>,
-    /// True if the server runs with etcd's flags, so that its membership is managed through etcd's member API. After `MemberRemove`, it then stays out of the cluster instead of rejoining automatically.
+    /// True if the server runs with etcd's flags, so that its membership is managed through etcd's
+    /// member API. After `MemberRemove`, it then stays out of the cluster instead of rejoining
+    /// automatically.
     #[prost(bool, tag = "3")]
     pub is_managed: bool,
     /// The server is shutting down, so a leader should not transfer leadership to it.
     #[prost(bool, tag = "4")]
     pub is_draining: bool,
-    /// The memory that this server cannot free while it writes a snapshot or a backup. The leader compacts more key history to make up for it, so that the server stays within its memory limit.
+    /// The memory that this server cannot free while it writes a snapshot or a backup. The leader
+    /// compacts more key history to make up for it, so that the server stays within its memory
+    /// limit.
     #[prost(uint64, tag = "5")]
     pub pinned_bytes: u64,
-    /// A number that each release of mökv raises. A server exchanges no messages with a peer whose number shows that it is older than the previous release.
+    /// A number that each release of mökv raises. A server exchanges no messages with a peer whose
+    /// number shows that it is older than the previous release.
     #[prost(uint32, tag = "6")]
     pub generation: u32,
-    /// True if the server has the setting `non-voter`, so the leader must not promote it to a voter.
+    /// True if the server has the setting `non-voter`, so the leader must not promote it to a
+    /// voter.
     #[prost(bool, tag = "7")]
     pub is_non_voter: bool,
-    /// The server's setting `leader-priority`. A voter with a higher priority is preferred as leader.
+    /// The server's setting `leader-priority`. A voter with a higher priority is preferred as
+    /// leader.
     #[prost(uint64, tag = "8")]
     pub leader_priority: u64,
-    /// True if the server has a `leader-priority` above 0, is ready to serve, and its disk is not slow. A leader with a lower priority may then transfer leadership to it.
+    /// True if the server has a `leader-priority` above 0, is ready to serve, and its disk is not
+    /// slow. A leader with a lower priority may then transfer leadership to it.
     #[prost(bool, tag = "9")]
     pub wants_leadership: bool,
-    /// True if the server is waiting for a snapshot to free memory or disk space. Client puts are paused while that applies to the leader, or to a follower that the majority needs.
+    /// True if the server is waiting for a snapshot to free memory or disk space. Client puts are
+    /// paused while that applies to the leader, or to a follower that the majority needs.
     #[prost(bool, tag = "10")]
     pub pauses_puts: bool,
     /// The server's setting `election-timeout`.
     #[prost(uint64, optional, tag = "11")]
     pub election_timeout_ms: Option<u64>,
-    /// True if the cluster removed this server for being unreachable too long, and it has restarted itself to join again. The leader then rejects it if another member has taken its name, instead of replacing that member.
+    /// True if the cluster removed this server for being unreachable too long, and it has restarted
+    /// itself to join again. The leader then rejects it if another member has taken its name,
+    /// instead of replacing that member.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
-    /// The node ids of the servers that this leader refuses to admit because it does not expect them: access control is on, peers need no certificate, and neither `MemberAdd` nor the settings name them. By this list, such a server learns that it was rejected.
+    /// The node ids of the servers that this leader refuses to admit because it does not expect
+    /// them: access control is on, peers need no certificate, and neither `MemberAdd` nor the
+    /// settings name them. By this list, such a server learns that it was rejected.
     #[prost(fixed64, repeated, tag = "13")]
     pub rejected_servers: Vec<u64>,
 }
@@ -175,7 +196,8 @@ pub struct MemberChange {
     /// The URLs of a member that is added or updated.
     #[prost(string, repeated, tag = "3")]
     pub peer_urls: Vec<String>,
-    /// A random id of this attempt. The leader rejects a change by sending the request back with `error` set, and the member that sent it matches that reply by this id.
+    /// A random id of this attempt. The leader rejects a change by sending the request back with
+    /// `error` set, and the member that sent it matches that reply by this id.
     #[prost(fixed64, tag = "4")]
     pub number: u64,
     /// The reason for a rejection. The leader sets it and sends the request back.
@@ -275,7 +297,9 @@ impl MemberList {
         self.entries.iter().filter(|entry| entry.node == 0)
     }
 
-    /// Returns the entry with the etcd member id `id`, and creates it if it is missing. A member without an entry has a member id equal to its node id, so in that case `id` must be a node id.
+    /// Returns the entry with the etcd member id `id`, and creates it if it is missing. A member
+    /// without an entry has a member id equal to its node id, so in that case `id` must be a node
+    /// id.
     pub fn entry_mut(&mut self, id: u64) -> &mut MemberEntry {
         let at = self.entries.iter().position(|entry| entry.id == id).unwrap_or_else(|| {
             self.entries.push(MemberEntry { id, node: id, ..MemberEntry::default() });
@@ -284,7 +308,8 @@ impl MemberList {
         &mut self.entries[at]
     }
 
-    /// Records that the server `node` has joined as the member `id`, which was added earlier but had not started. Copies the server's own URLs into that member's entry.
+    /// Records that the server `node` has joined as the member `id`, which was added earlier but
+    /// had not started. Copies the server's own URLs into that member's entry.
     pub fn fill_reservation(&mut self, id: u64, node: NodeId, peer_info: &PeerInfo) {
         let entry = self.entry_mut(id);
         assert_eq!(entry.node, 0, "a reservation is taken once");
@@ -306,7 +331,9 @@ impl MemberList {
         self.banned_addrs.drain(..self.banned_addrs.len().saturating_sub(MAX_REMOVED_BY_API));
     }
 
-    /// Records that the leader has removed a node automatically because it was unreachable for too long; such a node may rejoin by itself. The id shares a list with the removals by `MemberRemove`, and is stored with all bits inverted to tell the two apart.
+    /// Records that the leader has removed a node automatically because it was unreachable for too
+    /// long; such a node may rejoin by itself. The id shares a list with the removals by
+    /// `MemberRemove`, and is stored with all bits inverted to tell the two apart.
     pub fn record_timeout_removal(&mut self, node: NodeId) {
         self.record_api_removal(NodeId(!node.0), &[]);
     }
@@ -332,7 +359,9 @@ impl MemberList {
 }
 
 impl MemberEntry {
-    /// Returns the member list entry for one of the servers that form a new cluster; its etcd member id is its node id. `peer_urls` are the URLs that the member list reports for it, and `advertised` those in its own settings.
+    /// Returns the member list entry for one of the servers that form a new cluster; its etcd
+    /// member id is its node id. `peer_urls` are the URLs that the member list reports for it, and
+    /// `advertised` those in its own settings.
     #[must_use]
     pub fn for_initial_member(
         node: u64,
@@ -342,7 +371,9 @@ impl MemberEntry {
         MemberEntry { id: node, node, peer_urls, advertised, ..MemberEntry::default() }
     }
 
-    /// Returns whether this is a well-formed entry for `node` as one of the servers that form a new cluster: it has valid URLs, and only the fields that [`MemberEntry::for_initial_member`] sets. Entries received from other servers during bootstrap are checked with it.
+    /// Returns whether this is a well-formed entry for `node` as one of the servers that form a new
+    /// cluster: it has valid URLs, and only the fields that [`MemberEntry::for_initial_member`]
+    /// sets. Entries received from other servers during bootstrap are checked with it.
     #[must_use]
     pub fn is_for_initial_member(&self, node: u64) -> bool {
         are_valid_urls(&self.peer_urls)
@@ -367,7 +398,9 @@ impl MemberEntry {
         addresses(&self.peer_urls).chain(addresses(&self.advertised))
     }
 
-    /// Returns an address from the member's listed peer URLs, if none of them matches the URLs in the server's own settings, as after `MemberUpdate`. Prefers an address that is not a loopback address. Returns `None` if the two sets of URLs overlap.
+    /// Returns an address from the member's listed peer URLs, if none of them matches the URLs in
+    /// the server's own settings, as after `MemberUpdate`. Prefers an address that is not a
+    /// loopback address. Returns `None` if the two sets of URLs overlap.
     #[must_use]
     pub fn overridden_addr(&self) -> Option<String> {
         if urls_overlap(&self.peer_urls, &self.advertised) {
@@ -378,7 +411,8 @@ impl MemberEntry {
 }
 
 impl PeerInfo {
-    /// The [`generation`](PeerInfo::generation) of this release: a number that each release raises, and that servers exchange to reject peers that are too old.
+    /// The [`generation`](PeerInfo::generation) of this release: a number that each release raises,
+    /// and that servers exchange to reject peers that are too old.
     pub const GENERATION: u32 = 6;
     /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no
     /// messages with peers of a lower generation.

@@ -82,10 +82,13 @@ pub struct HardState {
 /// Whether a server enforces the quota on the total size of its store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QuotaState {
-    /// It is undecided whether puts are limited: `quota-bytes` is not set, or the store has not caught up with the log since the server started, so its size is not known yet.
+    /// It is undecided whether puts are limited: `quota-bytes` is not set, or the store has not
+    /// caught up with the log since the server started, so its size is not known yet.
     #[default]
     Unknown,
-    /// The store was already above the quota when the quota was first checked, for example after a restore. Puts are accepted until the store has been within the quota once, or the leader enforces its own.
+    /// The store was already above the quota when the quota was first checked, for example after a
+    /// restore. Puts are accepted until the store has been within the quota once, or the leader
+    /// enforces its own.
     Waived,
     /// Puts are rejected while the store exceeds the quota.
     Enforced,
@@ -95,7 +98,9 @@ pub enum QuotaState {
 /// while the disk is too full for another log segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 pub enum LogSpace {
-    /// The disk is almost full, and only the log's reserved space is left. It is kept for elections, configuration changes, and deletes of large key ranges. All other writes are rejected.
+    /// The disk is almost full, and only the log's reserved space is left. It is kept for
+    /// elections, configuration changes, and deletes of large key ranges. All other writes are
+    /// rejected.
     ReserveOnly = 0,
     /// Space also remains for deletes, with which clients can free space. Puts are rejected.
     DeletesOnly = 1,
@@ -113,7 +118,9 @@ pub struct Lease {
     pub id: i64,
     /// The time to live after a grant or a renewal, in seconds.
     pub ttl_s: u64,
-    /// The lease's remaining time as of the last [`Tick`](LeaseCommand::Tick), the log command that records the passage of time. `None` if the lease was granted or renewed after that, so that its full time to live remains.
+    /// The lease's remaining time as of the last [`Tick`](LeaseCommand::Tick), the log command that
+    /// records the passage of time. `None` if the lease was granted or renewed after that, so that
+    /// its full time to live remains.
     pub left_ms: Option<u64>,
 }
 
@@ -126,10 +133,13 @@ impl Lease {
     pub const MAX_COUNT: usize = 2_000_000;
 }
 
-/// The record in a snapshot that gives the store's format (the version of its rules for applying the log) and its oldest readable revision. Snapshots in the oldest format keep no old revisions, and lack this record.
+/// The record in a snapshot that gives the store's format (the version of its rules for applying
+/// the log) and its oldest readable revision. Snapshots in the oldest format keep no old revisions,
+/// and lack this record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryStart {
-    /// The store format at the time of the snapshot: the version of the rules by which the following log entries must be applied.
+    /// The store format at the time of the snapshot: the version of the rules by which the
+    /// following log entries must be applied.
     pub format: StoreFormat,
     /// The oldest revision that can be read from the snapshot; earlier ones were compacted.
     pub revision: Revision,
@@ -150,7 +160,9 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// Returns the metadata to write into a backup file. It omits the list of earlier clusters that `force-new-cluster` has replaced. That list serves to stop their members, which a restored cluster does not do.
+    /// Returns the metadata to write into a backup file. It omits the list of earlier clusters that
+    /// `force-new-cluster` has replaced. That list serves to stop their members, which a restored
+    /// cluster does not do.
     #[must_use]
     pub fn for_backup(&self) -> SnapshotMeta {
         let mut meta = self.clone();

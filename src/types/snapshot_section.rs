@@ -9,7 +9,8 @@
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
-/// An additional section of a snapshot: prefix quotas, the owners of leases, or the key ranges with compacted deletes.
+/// An additional section of a snapshot: prefix quotas, the owners of leases, or the key ranges with
+/// compacted deletes.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum SnapshotSection {
     /// All prefix quotas. They precede the keys in a snapshot, so that each prefix's usage can be
@@ -19,7 +20,9 @@ pub enum SnapshotSection {
     /// The users to whom some of the leases were granted.
     #[prost(message, tag = "2")]
     Owners(LeaseOwnerSection),
-    /// The key ranges in which keys were deleted before the compacted revision. With them, a watch may start below that revision if it provably missed no delete. They may differ between members, so store hashes and backups exclude them.
+    /// The key ranges in which keys were deleted before the compacted revision. With them, a watch
+    /// may start below that revision if it provably missed no delete. They may differ between
+    /// members, so store hashes and backups exclude them.
     #[prost(message, tag = "3")]
     Deletes(DeleteSummarySection),
 }
@@ -63,21 +66,30 @@ pub struct LeaseOwner {
     pub leases: Vec<i64>,
 }
 
-/// Lists the key ranges in which keys were deleted, for the deletes whose events compaction has discarded. With it, the store can accept a watch that starts below the compacted revision, if no delete in the watched range can have been missed.
+/// Lists the key ranges in which keys were deleted, for the deletes whose events compaction has
+/// discarded. With it, the store can accept a watch that starts below the compacted revision, if no
+/// delete in the watched range can have been missed.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeleteSummarySection {
-    /// The compacted revision of the snapshot. If a restore compacts beyond it, more delete events are discarded than this summary lists, so the summary must not be used.
+    /// The compacted revision of the snapshot. If a restore compacts beyond it, more delete events
+    /// are discarded than this summary lists, so the summary must not be used.
     #[prost(uint64, tag = "1")]
     pub compacted: u64,
-    /// The oldest revision from which this summary lists all compacted deletes. It says nothing about earlier ones, so it cannot prove that a watch from an earlier revision missed no delete.
+    /// The oldest revision from which this summary lists all compacted deletes. It says nothing
+    /// about earlier ones, so it cannot prove that a watch from an earlier revision missed no
+    /// delete.
     #[prost(uint64, tag = "2")]
     pub floor: u64,
-    /// The key ranges with compacted deletes. Each such delete from revision `floor` on lies in a range whose `revision` is at least that of the delete. So the list may suggest a delete that never happened, but misses none.
+    /// The key ranges with compacted deletes. Each such delete from revision `floor` on lies in a
+    /// range whose `revision` is at least that of the delete. So the list may suggest a delete that
+    /// never happened, but misses none.
     #[prost(message, repeated, tag = "3")]
     pub ranges: Vec<DeletedRange>,
 }
 
-/// A range of keys in which at least one key was deleted, where compaction has discarded the delete's event. A watch on these keys that starts at or before `revision` may have missed that event.
+/// A range of keys in which at least one key was deleted, where compaction has discarded the
+/// delete's event. A watch on these keys that starts at or before `revision` may have missed that
+/// event.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeletedRange {
     /// The first key of the range, inclusive.
@@ -86,7 +98,8 @@ pub struct DeletedRange {
     /// The last key of the range, inclusive. Empty if it equals `first`.
     #[prost(bytes = "vec", tag = "2")]
     pub last: Vec<u8>,
-    /// No compacted delete in this key range has a higher revision than this, so a watch that starts after it has missed none of them.
+    /// No compacted delete in this key range has a higher revision than this, so a watch that
+    /// starts after it has missed none of them.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }

@@ -8,7 +8,8 @@ use super::{Entry, EntryKind, Index, Term};
 /// in memory for entries that are only on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredLogSummary {
-    /// The terms of the entries, run-length encoded: one pair for each term, with the index of that term's first entry in the summarized range. Sorted by index.
+    /// The terms of the entries, run-length encoded: one pair for each term, with the index of that
+    /// term's first entry in the summarized range. Sorted by index.
     terms: Vec<(Index, Term)>,
     last: Index,
     configurations: Vec<Entry>,

@@ -37,9 +37,11 @@ const MAX_ELECTION_MS: u64 = 10_000;
 /// The cap on a measured durable write. A longer one is a stall, which says nothing about the
 /// disk's normal speed.
 const MAX_FLUSH_MS: u64 = 4_000;
-/// The lower bound of two timeouts: how long a client's request waits for a leader to be elected, and how long a connection between servers may be silent before it is closed.
+/// The lower bound of two timeouts: how long a client's request waits for a leader to be elected,
+/// and how long a connection between servers may be silent before it is closed.
 const MIN_CALL_AND_LINK_TIMEOUT_MS: u64 = 5_000;
-/// Slow disk writes and failed elections lengthen the timeouts. Each second, the estimates behind that shrink by their value divided by this number, so they halve in about 20 seconds.
+/// Slow disk writes and failed elections lengthen the timeouts. Each second, the estimates behind
+/// that shrink by their value divided by this number, so they halve in about 20 seconds.
 const DECAY_DIVISOR: u64 = 32;
 
 /// The timeouts of one server.
@@ -49,11 +51,14 @@ pub struct AdaptiveTiming {
     min_election_ms: u64,
     /// The longest round trip to a peer, excluding non-voters.
     round_trip_ms: u64,
-    /// The longest round trip to any peer, including non-voters. It is kept apart from `round_trip_ms`, so that a distant non-voter does not lengthen the election timeout.
+    /// The longest round trip to any peer, including non-voters. It is kept apart from
+    /// `round_trip_ms`, so that a distant non-voter does not lengthen the election timeout.
     any_peer_round_trip_ms: u64,
-    /// The duration of the slowest recent durable disk write; it decays over time. It lengthens the wait for an election or a commit to finish.
+    /// The duration of the slowest recent durable disk write; it decays over time. It lengthens the
+    /// wait for an election or a commit to finish.
     flush_ms: u64,
-    /// A lower bound on the election timeout. Late heartbeats and failed campaigns raise it, to avoid repeated needless elections on a slow network, and it decays over time.
+    /// A lower bound on the election timeout. Late heartbeats and failed campaigns raise it, to
+    /// avoid repeated needless elections on a slow network, and it decays over time.
     backoff_ms: u64,
     decayed_at_ms: u64,
 }
@@ -93,7 +98,9 @@ impl AdaptiveTiming {
         self.round_trip_ms
     }
 
-    /// Returns the time within which a running peer should answer a message that needs no disk write, such as a heartbeat. It is the configured election timeout, or three round trips if that is longer.
+    /// Returns the time within which a running peer should answer a message that needs no disk
+    /// write, such as a heartbeat. It is the configured election timeout, or three round trips if
+    /// that is longer.
     #[must_use]
     pub fn reply_ms(&self) -> u64 {
         self.min_election_ms.max((3 * self.round_trip_ms).min(MAX_ELECTION_MS))
@@ -106,25 +113,30 @@ impl AdaptiveTiming {
         self.reply_ms().max(self.backoff_ms)
     }
 
-    /// Returns the time that disk writes add to an election: four times the slowest recent durable write. First the candidate and then a voter must persist its vote, and each stores it in two copies.
+    /// Returns the time that disk writes add to an election: four times the slowest recent durable
+    /// write. First the candidate and then a voter must persist its vote, and each stores it in two
+    /// copies.
     #[must_use]
     pub fn voting_ms(&self) -> u64 {
         4 * self.flush_ms
     }
 
-    /// Returns how long to allow for a commit or an election to complete: the election timeout, plus the time of the disk writes that they need.
+    /// Returns how long to allow for a commit or an election to complete: the election timeout,
+    /// plus the time of the disk writes that they need.
     #[must_use]
     pub fn settle_ms(&self) -> u64 {
         self.election_ms() + self.voting_ms()
     }
 
-    /// Returns how long a client's request waits for a leader to be elected before it fails. That allows for three elections, and is at least 5 s.
+    /// Returns how long a client's request waits for a leader to be elected before it fails. That
+    /// allows for three elections, and is at least 5 s.
     #[must_use]
     pub fn call_ms(&self) -> u64 {
         MIN_CALL_AND_LINK_TIMEOUT_MS.max(3 * self.settle_ms())
     }
 
-    /// Returns how long a connection between two servers may receive nothing before it is considered broken and closed.
+    /// Returns how long a connection between two servers may receive nothing before it is
+    /// considered broken and closed.
     #[must_use]
     pub fn link_ms(&self) -> u64 {
         MIN_CALL_AND_LINK_TIMEOUT_MS.max(2 * self.for_any_peer().reply_ms())
@@ -135,12 +147,14 @@ impl AdaptiveTiming {
         self.round_trip_ms = round_trip_ms.min(MAX_ELECTION_MS);
     }
 
-    /// Records the longest round trip to any peer, including non-voters. It lengthens the timeouts of connections, gossip and snapshot transfers, but not the election timeout.
+    /// Records the longest round trip to any peer, including non-voters. It lengthens the timeouts
+    /// of connections, gossip and snapshot transfers, but not the election timeout.
     pub fn set_any_peer_round_trip(&mut self, any_peer_round_trip_ms: u64) {
         self.any_peer_round_trip_ms = any_peer_round_trip_ms.min(MAX_ELECTION_MS);
     }
 
-    /// Returns a copy whose timeouts also allow for the round trips to non-voters. The normal timeouts ignore those, so that a distant non-voter does not slow down elections.
+    /// Returns a copy whose timeouts also allow for the round trips to non-voters. The normal
+    /// timeouts ignore those, so that a distant non-voter does not slow down elections.
     #[must_use]
     pub fn for_any_peer(&self) -> AdaptiveTiming {
         AdaptiveTiming {
@@ -167,7 +181,9 @@ impl AdaptiveTiming {
         self.record_leader_silence(self.election_ms());
     }
 
-    /// Lets the timeouts fall back towards their configured values, by shrinking the slowest recent disk write time and the backed-off election timeout by about 3%. Acts at most once per second.
+    /// Lets the timeouts fall back towards their configured values, by shrinking the slowest recent
+    /// disk write time and the backed-off election timeout by about 3%. Acts at most once per
+    /// second.
     pub fn decay(&mut self, now_ms: u64) {
         if now_ms >= self.decayed_at_ms + 1_000 {
             self.decayed_at_ms = now_ms;

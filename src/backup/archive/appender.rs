@@ -48,19 +48,29 @@ pub trait SegmentSpool {
     fn pop(&mut self) -> Option<Bytes>;
 }
 
-/// States whether the next segment of this archiver is known to come from the same cluster history as the last segment in the bucket. It may not be, because the cluster can be rebuilt or restored between two watches. If in doubt, the segment gets a new epoch number, so that a restore does not mix two histories unnoticed.
+/// States whether the next segment of this archiver is known to come from the same cluster history
+/// as the last segment in the bucket. It may not be, because the cluster can be rebuilt or restored
+/// between two watches. If in doubt, the segment gets a new epoch number, so that a restore does
+/// not mix two histories unnoticed.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum LineageCheck {
-    /// The cluster was not replaced since the last stored segment, so the next segment gets the same epoch number, and a restore can replay from one into the other.
+    /// The cluster was not replaced since the last stored segment, so the next segment gets the
+    /// same epoch number, and a restore can replay from one into the other.
     #[default]
     Confirmed,
-    /// Another archiver could not rule out that the cluster was replaced, and stored a segment with a new epoch number, which this archiver read at the given monotonic time. Appends pause until a later read of the revision succeeds on this archiver's own connection. That shows that its cluster is still alive, and the state becomes `Confirmed`.
+    /// Another archiver could not rule out that the cluster was replaced, and stored a segment with
+    /// a new epoch number, which this archiver read at the given monotonic time. Appends pause
+    /// until a later read of the revision succeeds on this archiver's own connection. That shows
+    /// that its cluster is still alive, and the state becomes `Confirmed`.
     AwaitingProbe(u64),
-    /// The cluster may have been replaced since the last stored segment. The next segment therefore gets a new epoch number, which tells a restore not to replay into it unchecked.
+    /// The cluster may have been replaced since the last stored segment. The next segment therefore
+    /// gets a new epoch number, which tells a restore not to replay into it unchecked.
     Unproven,
 }
 
-/// Returns the reason to end an archiver whose source cluster contradicts the archived history, for example because it was restored from a backup. The next archiver then writes to another timeline (a separate history within the archive).
+/// Returns the reason to end an archiver whose source cluster contradicts the archived history, for
+/// example because it was restored from a backup. The next archiver then writes to another timeline
+/// (a separate history within the archive).
 pub(super) fn leave_timeline(divergence: DivergenceReason) -> ArchiverEndReason {
     ArchiverEndReason::LeaveTimeline(format!("the source {divergence}"))
 }
@@ -68,7 +78,8 @@ pub(super) fn leave_timeline(divergence: DivergenceReason) -> ArchiverEndReason 
 /// The state of an archiver's appends to the log. Its times are readings of the monotonic clock.
 #[derive(Default)]
 pub(super) struct SegmentAppender {
-    /// True if the disk queue rejected a segment. No push is tried until the next segment is taken for appending.
+    /// True if the disk queue rejected a segment. No push is tried until the next segment is taken
+    /// for appending.
     is_spool_full: bool,
     /// The earliest time at which a segment that is not full may be closed.
     close_after_ms: u64,
@@ -84,7 +95,9 @@ pub(super) struct SegmentAppender {
     append_after_ms: u64,
     /// The header of the last segment that is known to be in the bucket.
     pub(super) tip: Option<ArchiveSegmentHeader>,
-    /// The time at which this archiver learned that the newest archived revision is in the bucket. A linearizable read that is sent later must return at least that revision, or the source cluster has lost writes.
+    /// The time at which this archiver learned that the newest archived revision is in the bucket.
+    /// A linearizable read that is sent later must return at least that revision, or the source
+    /// cluster has lost writes.
     tip_seen_ms: u64,
     /// The last segment in the bucket, if another archiver stored it. This archiver compares its
     /// own segments with it, to skip the revisions that are already stored.
@@ -92,14 +105,21 @@ pub(super) struct SegmentAppender {
     /// The number of segments built by this archiver whose revisions are in the bucket, whichever
     /// archiver stored them.
     pub(super) stored_count: u64,
-    /// The last revision of this archiver's own segments that are in the bucket. A downloaded full backup is uploaded only once this has reached the backup's revision.
+    /// The last revision of this archiver's own segments that are in the bucket. A downloaded full
+    /// backup is uploaded only once this has reached the backup's revision.
     pub(super) stored_revision: u64,
-    /// The value that `SegmentBuilder::lineage` had for the segment that was taken last. That counter rises whenever the source cluster may have been replaced between two watches, so a segment with another value must not continue the log unmarked.
+    /// The value that `SegmentBuilder::lineage` had for the segment that was taken last. That
+    /// counter rises whenever the source cluster may have been replaced between two watches, so a
+    /// segment with another value must not continue the log unmarked.
     pub(super) lineage: u64,
     pub(super) lineage_check: LineageCheck,
-    /// The lowest revision that a new full backup may have. Just before it, the log lacks revisions or the cluster may have been replaced, so the log could not be replayed on top of an earlier backup.
+    /// The lowest revision that a new full backup may have. Just before it, the log lacks revisions
+    /// or the cluster may have been replaced, so the log could not be replayed on top of an earlier
+    /// backup.
     pub(super) min_base_revision: u64,
-    /// The epoch number of the newest full backup in the archive. Epochs number the parts of the log between which the cluster may have been replaced. A new epoch must be greater than this one, so that its segments are not taken to continue that backup.
+    /// The epoch number of the newest full backup in the archive. Epochs number the parts of the
+    /// log between which the cluster may have been replaced. A new epoch must be greater than this
+    /// one, so that its segments are not taken to continue that backup.
     pub(super) base_epoch: u64,
 }
 
@@ -115,14 +135,19 @@ impl SegmentAppender {
         }
     }
 
-    /// Returns true if no segment is waiting to be appended to the bucket, as of the last call of [`next_to_append`](Self::next_to_append).
+    /// Returns true if no segment is waiting to be appended to the bucket, as of the last call of
+    /// [`next_to_append`](Self::next_to_append).
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_none()
     }
 
-    /// Handles a linearizable read of the source cluster's revision, sent at `sent_ms`. If appends are paused because another archiver suspects that the cluster was replaced, a later read resumes them. It must come from the watch that produced the waiting segments, or one with provably the same history, which equal `lineage` numbers show.
+    /// Handles a linearizable read of the source cluster's revision, sent at `sent_ms`. If appends
+    /// are paused because another archiver suspects that the cluster was replaced, a later read
+    /// resumes them. It must come from the watch that produced the waiting segments, or one with
+    /// provably the same history, which equal `lineage` numbers show.
     ///
-    /// Fails if `revision` is below one that was already archived when the read was sent, because the cluster has then lost writes.
+    /// Fails if `revision` is below one that was already archived when the read was sent, because
+    /// the cluster has then lost writes.
     pub(super) fn on_probe(
         &mut self,
         sent_ms: u64,
@@ -169,12 +194,16 @@ impl SegmentAppender {
         }
 
         match self.lineage_check {
-            // Another archiver has recorded that the cluster may have been replaced. Append nothing until a read on this archiver's own connection shows that its cluster is still the live one.
+            // Another archiver has recorded that the cluster may have been replaced. Append nothing
+            // until a read on this archiver's own connection shows that its cluster is still the
+            // live one.
             LineageCheck::AwaitingProbe(_) if is_watching && builder.lineage == self.lineage => {
                 return Ok(None);
             }
             LineageCheck::AwaitingProbe(_) => self.lineage_check = LineageCheck::Unproven,
-            // The log must record that the cluster may have been replaced, but no write is waiting to carry that mark. So have the builder make a segment from the next read of the revision alone.
+            // The log must record that the cluster may have been replaced, but no write is waiting
+            // to carry that mark. So have the builder make a segment from the next read of the
+            // revision alone.
             LineageCheck::Unproven if self.pending.is_none() => builder.probe_due_ms = 0,
             LineageCheck::Unproven | LineageCheck::Confirmed => {}
         }
@@ -198,7 +227,10 @@ impl SegmentAppender {
             extent.epoch = match self.lineage_check == LineageCheck::Confirmed && !extent.is_hole()
             {
                 true => tip.epoch,
-                // The cluster may have been replaced, so mark this part of the log with a new epoch number. Skip one number, which is reserved for a backup that replaces the log on a full volume. Use at least the wall clock, so that the number differs from that of any segments that were lost from the end of the log.
+                // The cluster may have been replaced, so mark this part of the log with a new epoch
+                // number. Skip one number, which is reserved for a backup that replaces the log on
+                // a full volume. Use at least the wall clock, so that the number differs from that
+                // of any segments that were lost from the end of the log.
                 false => (tip.epoch.max(self.base_epoch) + 2).max(now.wall_ms),
             };
         } else {
@@ -212,7 +244,9 @@ impl SegmentAppender {
         Ok(Some(self.attempt.get_or_insert(segment).clone()))
     }
 
-    /// Sets `pending` to the next segment to append, if there is one. A second archiver may have stored some of its revisions already. Those are left out, after a check that both archivers saw the same events; if they did not, the call fails.
+    /// Sets `pending` to the next segment to append, if there is one. A second archiver may have
+    /// stored some of its revisions already. Those are left out, after a check that both archivers
+    /// saw the same events; if they did not, the call fails.
     fn find_pending(
         &mut self,
         now: ClockReading,
@@ -236,7 +270,9 @@ impl SegmentAppender {
                 return Ok(());
             }
 
-            // Another archiver has already stored some of the revisions in this segment. Compare them: different events at one revision mean that the two archivers watch different clusters.
+            // Another archiver has already stored some of the revisions in this segment. Compare
+            // them: different events at one revision mean that the two archivers watch different
+            // clusters.
             let mut content =
                 pending.content_unvalidated().map_err(|_| ArchiverEndReason::Reopen)?;
             let stored = foreign_tip.content().map_err(|cause| {
@@ -287,7 +323,9 @@ impl SegmentAppender {
                 .and_then(|segment| segment.verify_checksum().map(|()| segment));
             self.pending = Some(read.map_err(|_| ArchiverEndReason::Reopen)?);
         } else {
-            // Segments are normally spaced out to save requests. Skip that delay if the log has yet to record that this archiver's cluster may have been replaced. Otherwise a second archiver could win every append, and that record would never be written.
+            // Segments are normally spaced out to save requests. Skip that delay if the log has yet
+            // to record that this archiver's cluster may have been replaced. Otherwise a second
+            // archiver could win every append, and that record would never be written.
             let after_ms =
                 if self.lineage_check == LineageCheck::Confirmed { self.close_after_ms } else { 0 };
             let is_due =
@@ -301,7 +339,9 @@ impl SegmentAppender {
         let Some(extent) = self.pending.as_ref().map(|segment| segment.header.extent) else {
             return Ok(());
         };
-        // Until a segment is stored, its `epoch` field holds the builder's count of the reconnects at which the cluster may have been replaced. If that count has changed, the segment is not known to continue the history in the bucket.
+        // Until a segment is stored, its `epoch` field holds the builder's count of the reconnects
+        // at which the cluster may have been replaced. If that count has changed, the segment is
+        // not known to continue the history in the bucket.
         if self.lineage != extent.epoch {
             self.lineage = extent.epoch;
             self.lineage_check = LineageCheck::Unproven;
@@ -315,7 +355,8 @@ impl SegmentAppender {
         Ok(())
     }
 
-    /// Counts the segment that was waiting to be appended as stored, and drops it. Either this archiver or another one has written its revisions to the bucket.
+    /// Counts the segment that was waiting to be appended as stored, and drops it. Either this
+    /// archiver or another one has written its revisions to the bucket.
     fn complete_pending(&mut self) {
         let pending = self.pending.take().expect("a segment was taken");
         self.stored_count += 1;
@@ -352,7 +393,9 @@ impl SegmentAppender {
         let header @ ArchiveSegmentHeader { extent, .. } =
             foreign_tip.as_ref().unwrap_or(&attempt).header;
         let previous = self.tip.replace(header).map(|tip| tip.extent);
-        // The log starts or breaks at the new segment: revisions are missing there, or the cluster may have been replaced. A restore cannot simply replay across that point, so the next full backup must be from after it.
+        // The log starts or breaks at the new segment: revisions are missing there, or the cluster
+        // may have been replaced. A restore cannot simply replay across that point, so the next
+        // full backup must be from after it.
         if previous.is_none_or(|old| (old.epoch, old.hole_end) != (extent.epoch, extent.hole_end)) {
             self.min_base_revision = extent.hole_end.max(extent.start.revision.saturating_sub(1));
             self.lineage_check = match (&foreign_tip, self.lineage_check) {

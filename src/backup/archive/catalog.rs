@@ -39,9 +39,12 @@ const HEADER_BATCH_SIZE: usize = 32;
 /// The number of small segments in the older format 1 that one listing reads. The extents of the
 /// others are inferred from their names.
 const FORMAT_1_BUDGET: usize = 96;
-/// The weight in [`FORMAT_1_BUDGET`] of a large segment in the older archive format. That format has no separate header, so a listing must download such a segment whole to learn its revisions.
+/// The weight in [`FORMAT_1_BUDGET`] of a large segment in the older archive format. That format
+/// has no separate header, so a listing must download such a segment whole to learn its revisions.
 const FORMAT_1_LARGE_COST: usize = 16;
-/// To be fast, a listing of the log starts at the revision of the oldest backup that is needed. If that misses the segment that contains this revision, the listing starts again further back. The distance grows by this factor each time.
+/// To be fast, a listing of the log starts at the revision of the oldest backup that is needed. If
+/// that misses the segment that contains this revision, the listing starts again further back. The
+/// distance grows by this factor each time.
 const LOOKBACK_FACTOR: u64 = 16;
 
 /// A range of revisions that can be restored, unless the content of an object is corrupt.
@@ -49,18 +52,21 @@ const LOOKBACK_FACTOR: u64 = 16;
 pub struct RestorableSpan {
     /// The revision of the oldest base backup in the span.
     pub first: TimedRevision,
-    /// The last revision before the log ends, or before revisions that were never archived or whose object is lost.
+    /// The last revision before the log ends, or before revisions that were never archived or whose
+    /// object is lost.
     pub last: TimedRevision,
     /// The state at `last` includes every write that was acknowledged before this time.
     pub complete_until_ms: u64,
     /// The first and the last epoch of the span. An epoch is a part of the log in which the source
     /// provably had one history.
     pub(super) epochs: (u64, u64),
-    /// The index in `TimelineCatalog::runs` of the unbroken part of the log with which this range of revisions ends. `None` if the range is a single backup that no log continues.
+    /// The index in `TimelineCatalog::runs` of the unbroken part of the log with which this range
+    /// of revisions ends. `None` if the range is a single backup that no log continues.
     run: Option<usize>,
 }
 
-/// The backups and log objects of one timeline (the archived history of one cluster), as a listing of the bucket found them, and the revisions that can be restored from them.
+/// The backups and log objects of one timeline (the archived history of one cluster), as a listing
+/// of the bucket found them, and the revisions that can be restored from them.
 pub struct TimelineCatalog {
     /// The handle for reading the listed objects from the bucket.
     pub timeline: ArchiveTimeline,
@@ -70,27 +76,35 @@ pub struct TimelineCatalog {
     pub spans: Vec<RestorableSpan>,
     /// The missing or corrupt parts of the log, keyed by their first revision.
     pub losses: BTreeMap<u64, ArchiveError>,
-    /// The header of the newest readable segment, which tells where the log ends and how long it is retained. `None` if the log has no readable segment.
+    /// The header of the newest readable segment, which tells where the log ends and how long it is
+    /// retained. `None` if the log has no readable segment.
     pub tip: Option<ArchiveSegmentHeader>,
     /// True if a restore may replay the log across a reconnect of the archiver, although no later
     /// base backup confirms that the source cluster stayed the same (`--cross-seams`).
     pub trusts_reconnects: bool,
-    /// The time at which archiving of this cluster began, or `u64::MAX` if that is unknown. A restore to an earlier time looks in the history of an earlier cluster.
+    /// The time at which archiving of this cluster began, or `u64::MAX` if that is unknown. A
+    /// restore to an earlier time looks in the history of an earlier cluster.
     pub(super) begin_ms: u64,
     /// The revision of the oldest base backup, even if a partial listing has left it out of
     /// `bases`.
     pub(super) oldest_base_revision: Option<u64>,
-    /// The error for a corrupt object after the last readable segment. An archiver never overwrites an object, and this one has the name that the next segment needs, so the log cannot be continued.
+    /// The error for a corrupt object after the last readable segment. An archiver never overwrites
+    /// an object, and this one has the name that the next segment needs, so the log cannot be
+    /// continued.
     pub(super) corrupt_tail: Option<ArchiveError>,
     /// The objects of the log in order, starting with the one that has the oldest base backup's
     /// revision.
     pub(super) objects: Vec<LogObject>,
-    /// The unbroken parts of the log, in order. A part ends where revisions were never archived, where an object is lost, or where the archiver reconnected and could not prove that the cluster was still the same.
+    /// The unbroken parts of the log, in order. A part ends where revisions were never archived,
+    /// where an object is lost, or where the archiver reconnected and could not prove that the
+    /// cluster was still the same.
     pub(super) runs: Vec<ArchiveExtent>,
 }
 
 impl TimelineCatalog {
-    /// Lists the backups and the log of one cluster's archived history. `since` is the earliest revision or time that the caller wants to restore, and objects that only earlier ones need may be left out. `None` lists everything.
+    /// Lists the backups and the log of one cluster's archived history. `since` is the earliest
+    /// revision or time that the caller wants to restore, and objects that only earlier ones need
+    /// may be left out. `None` lists everything.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
@@ -111,9 +125,12 @@ impl TimelineCatalog {
         TimelineCatalog::list(timeline, since)
     }
 
-    /// Lists each timeline (the archived history of one cluster) that is not empty, the oldest first.
+    /// Lists each timeline (the archived history of one cluster) that is not empty, the oldest
+    /// first.
     ///
-    /// Skips a timeline without backups if `is_sufficient` accepts a newer one, because listing it can be very slow. It may be a deleted timeline, and in a bucket with S3 Object Lock, the listing would scan a delete marker for every object that it ever had.
+    /// Skips a timeline without backups if `is_sufficient` accepts a newer one, because listing it
+    /// can be very slow. It may be a deleted timeline, and in a bucket with S3 Object Lock, the
+    /// listing would scan a delete marker for every object that it ever had.
     pub(super) fn read_all(
         timelines: &[ArchiveTimeline],
         since: Option<RestorePoint>,
@@ -135,7 +152,8 @@ impl TimelineCatalog {
         Ok(catalogs)
     }
 
-    /// Lists the backups and the log once, without the retries of `read`. If the caller only wants to restore `since` or later, the listing may start at the last backup before that point.
+    /// Lists the backups and the log once, without the retries of `read`. If the caller only wants
+    /// to restore `since` or later, the listing may start at the last backup before that point.
     fn list(
         timeline: &ArchiveTimeline,
         since: Option<RestorePoint>,
@@ -144,10 +162,13 @@ impl TimelineCatalog {
         let begin_ms = bases.iter().map(|base| base.time_ms).min().unwrap_or(u64::MAX);
         let oldest_base_revision = bases.iter().map(|base| base.revision).min();
 
-        // `since` is the earliest point that the caller wants to restore. Find the last backup at or before it, so that earlier backups and their log need not be listed.
+        // `since` is the earliest point that the caller wants to restore. Find the last backup at
+        // or before it, so that earlier backups and their log need not be listed.
         let needed = match since {
             Some(RestorePoint::LATEST) => bases.len().checked_sub(1),
-            // Skipping the start of the log only pays off in the older archive format, whose many small segments are never merged. A backup with `uptime_ms` set shows that the archive has the current format, so list everything.
+            // Skipping the start of the log only pays off in the older archive format, whose many
+            // small segments are never merged. A backup with `uptime_ms` set shows that the archive
+            // has the current format, so list everything.
             _ if bases.iter().any(|base| base.uptime_ms > 0) => None,
             Some(RestorePoint::Revision(wanted)) => {
                 bases.iter().rposition(|base| base.revision <= wanted)
@@ -161,7 +182,9 @@ impl TimelineCatalog {
         let oldest = bases.iter().map(|base| base.revision).min().unwrap_or(0);
         let previous = earlier.into_iter().rfind(|revision| *revision < oldest).unwrap_or(0);
 
-        // In a bucket with S3 Object Lock, each segment that a merge has deleted leaves a delete marker, which slows listings down. So start listing at the revision of the oldest needed backup, and go further back only if that misses the log object that continues the backup.
+        // In a bucket with S3 Object Lock, each segment that a merge has deleted leaves a delete
+        // marker, which slows listings down. So start listing at the revision of the oldest needed
+        // backup, and go further back only if that misses the log object that continues the backup.
         let is_merged = needed.is_some() && bases[0].uptime_ms > 0;
         let distances =
             std::iter::successors(Some(0), |distance| Some((distance * LOOKBACK_FACTOR).max(1)));
@@ -170,7 +193,9 @@ impl TimelineCatalog {
         for revision in near.chain([previous]).filter(|start| *start > 0) {
             let objects = timeline.list(ArchivePosition { revision, idle_count: 0 })?;
             let first = objects.first().map_or(u64::MAX, |object| object.extent.start.revision);
-            // The listing reaches far enough back if it includes the backup's own revision. If the cluster was idle, pruning may have deleted the segment with that revision, so in the current format a log that begins with the next revision is enough.
+            // The listing reaches far enough back if it includes the backup's own revision. If the
+            // cluster was idle, pruning may have deleted the segment with that revision, so in the
+            // current format a log that begins with the next revision is enough.
             let max_first = if is_merged { oldest + 1 } else { oldest };
             if first <= max_first {
                 let catalog = TimelineCatalog::new(
@@ -230,9 +255,13 @@ impl TimelineCatalog {
         Ok(catalog)
     }
 
-    /// Determines the revisions and times that each log object covers, by reading the headers of those whose name does not say. Works backward from the end of the log to the revision `oldest`. Drops earlier objects, missing or corrupt ones, and those whose range conflicts with the next object's.
+    /// Determines the revisions and times that each log object covers, by reading the headers of
+    /// those whose name does not say. Works backward from the end of the log to the revision
+    /// `oldest`. Drops earlier objects, missing or corrupt ones, and those whose range conflicts
+    /// with the next object's.
     fn read_headers(&mut self, oldest: u64) -> Result<(), ArchiveError> {
-        // Filter `objects` in place while walking backward: those that are kept collect in `objects[kept..]`.
+        // Filter `objects` in place while walking backward: those that are kept collect in
+        // `objects[kept..]`.
         let mut kept = self.objects.len();
         let mut budget = FORMAT_1_BUDGET;
         let mut prefixes = BTreeMap::new();
@@ -247,7 +276,9 @@ impl TimelineCatalog {
             match next {
                 Some(next) if next.start.revision <= oldest => break,
                 Some(_) if object.has_full_extent => {}
-                // A log in the older archive format can have too many segments to read them all, and this listing has reached its limit. Assume without reading it that this segment ends where the next one starts.
+                // A log in the older archive format can have too many segments to read them all,
+                // and this listing has reached its limit. Assume without reading it that this
+                // segment ends where the next one starts.
                 Some(next) if budget == 0 && is_adjacent && start.revision > next.hole_end => {
                     object.extent = ArchiveExtent { start, end: next.start, ..next };
                 }
@@ -277,7 +308,10 @@ impl TimelineCatalog {
                 }
             }
 
-            // Objects may overlap: two archivers can merge different groups of segments, and a delayed archiver can store a segment that was already merged. Accept an overlap only if both objects belong to the same unbroken part of the log, so that they hold the same events.
+            // Objects may overlap: two archivers can merge different groups of segments, and a
+            // delayed archiver can store a segment that was already merged. Accept an overlap only
+            // if both objects belong to the same unbroken part of the log, so that they hold the
+            // same events.
             let ArchiveExtent { end, hole_end, epoch, .. } = object.extent;
             let fits = |next: ArchiveExtent| {
                 end <= next.start
@@ -451,13 +485,17 @@ impl TimelineCatalog {
             .then(|| TimedRevision { revision: run.last_revision(), time_ms: run.to_ms })
     }
 
-    /// Returns true if archiving of this cluster began before that of `other`, and went on after `other` began. Two clusters then wrote to the archive at once, as during a restore drill, so the newer one need not be the one to restore.
+    /// Returns true if archiving of this cluster began before that of `other`, and went on after
+    /// `other` began. Two clusters then wrote to the archive at once, as during a restore drill, so
+    /// the newer one need not be the one to restore.
     pub(super) fn overlaps(&self, other: &TimelineCatalog) -> bool {
         self.timeline.number < other.timeline.number
             && self.tip.is_some_and(|tip| tip.extent.complete_until_ms > other.begin_ms)
     }
 
-    /// Returns true if this cluster and `other` were archived at the same time, and this one was still being archived a whole retention period after `other` stopped. A restore then prefers this one without asking the user.
+    /// Returns true if this cluster and `other` were archived at the same time, and this one was
+    /// still being archived a whole retention period after `other` stopped. A restore then prefers
+    /// this one without asking the user.
     pub(super) fn outlasts(&self, other: &TimelineCatalog) -> bool {
         let Some((own, last)) = self.tip.zip(other.tip) else { return false };
         let retention_ms = last.retention_ms.or(own.retention_ms).unwrap_or(u64::MAX);
@@ -487,7 +525,9 @@ impl TimelineCatalog {
         TimedRevision { revision, time_ms: time_ms.max(base.time_ms) }
     }
 
-    /// Returns the newest range of restorable revisions that contains `revision` as it was in `epoch`. The epoch matters because the cluster may have been replaced between two epochs, so that one revision can stand for different states.
+    /// Returns the newest range of restorable revisions that contains `revision` as it was in
+    /// `epoch`. The epoch matters because the cluster may have been replaced between two epochs, so
+    /// that one revision can stand for different states.
     pub(super) fn span_of(&self, revision: u64, epoch: u64) -> Option<&RestorableSpan> {
         self.spans.iter().rfind(|RestorableSpan { first, last, epochs, .. }| {
             (first.revision..=last.revision).contains(&revision)
@@ -504,11 +544,15 @@ impl TimelineCatalog {
     /// Returns the base backups from which a point can be restored, in the order of preference.
     pub(super) fn bases_of(&self, point: &ResolvedPoint) -> Vec<BaseBackup> {
         if let Some(path) = &point.replay_path {
-            // The point needs a replay across a reconnect of the archiver. Look up the backups to start from again, because this listing may be more complete than the one that resolved the point.
+            // The point needs a replay across a reconnect of the archiver. Look up the backups to
+            // start from again, because this listing may be more complete than the one that
+            // resolved the point.
             return self.replay_path(point.revision).as_ref().unwrap_or(path).earlier_bases.clone();
         }
 
-        // Prefer the newest backup, which leaves the least log to replay. Put backups that were taken after the requested time last, because they may have users and roles that did not exist at that time.
+        // Prefer the newest backup, which leaves the least log to replay. Put backups that were
+        // taken after the requested time last, because they may have users and roles that did not
+        // exist at that time.
         let ResolvedPoint { revision, epoch, requested_ms, .. } = *point;
         let earlier = self
             .bases
@@ -589,7 +633,9 @@ pub(super) fn latest_uptime_ms(catalogs: &[TimelineCatalog]) -> Option<u64> {
     tips.chain(bases).max().map(|(_, uptime_or_wall_ms)| uptime_or_wall_ms)
 }
 
-/// Returns true if the log has every revision from the end of `span` to its newest unbroken part, the last of `runs`. Only reconnects of the archiver then lie in between, so the two can be reported as one range of restorable revisions.
+/// Returns true if the log has every revision from the end of `span` to its newest unbroken part,
+/// the last of `runs`. Only reconnects of the archiver then lie in between, so the two can be
+/// reported as one range of restorable revisions.
 fn is_joined_by_reconnects(runs: &[ArchiveExtent], span: &RestorableSpan) -> bool {
     let joined = runs.chunk_by(is_contiguous).next_back().unwrap_or_default();
     joined.iter().any(|run| run.epoch > span.epochs.1 && has_state(run, span.last.revision))

@@ -11,14 +11,22 @@
 
 /// The resolution of HTTP's `Date` header.
 const DATE_RESOLUTION_MS: i64 = 1000;
-/// The upper limit of the safety margin in [`is_before`]. Two archivers can disagree slightly on an object's age, so an object expires only some time after its retention has passed.
+/// The upper limit of the safety margin in [`is_before`]. Two archivers can disagree slightly on an
+/// object's age, so an object expires only some time after its retention has passed.
 const MAX_MARGIN_MS: u64 = 3600 * 1000;
 
-/// Returns true if an archived object is older than `cutoff`, which decides whether it has expired. Each argument is `[wall clock, uptime clock]`. The uptime clock advances only while an archiver runs, and both clocks must agree, so that a wrong date deletes nothing.
+/// Returns true if an archived object is older than `cutoff`, which decides whether it has expired.
+/// Each argument is `[wall clock, uptime clock]`. The uptime clock advances only while an archiver
+/// runs, and both clocks must agree, so that a wrong date deletes nothing.
 ///
-/// An archiver that starts while another is running takes the uptime clock from the last stored segment, so its clock is slightly behind, and its objects look too old to the other archiver. If the date is wrong as well, they could expire early. An object must therefore be past the uptime cutoff by a margin: half of the time by which it is past the wall-clock cutoff, and at most an hour.
+/// An archiver that starts while another is running takes the uptime clock from the last stored
+/// segment, so its clock is slightly behind, and its objects look too old to the other archiver. If
+/// the date is wrong as well, they could expire early. An object must therefore be past the uptime
+/// cutoff by a margin: half of the time by which it is past the wall-clock cutoff, and at most an
+/// hour.
 pub(super) fn is_before(object: [u64; 2], cutoff: [u64; 2]) -> bool {
-    // Compute how much older than the cutoff the object is, on the wall clock and on the clock that counts the running time of archivers. `None` means that it is newer.
+    // Compute how much older than the cutoff the object is, on the wall clock and on the clock that
+    // counts the running time of archivers. `None` means that it is newer.
     let [wall_ms, uptime_ms] = [0, 1].map(|index| cutoff[index].checked_sub(object[index]));
     wall_ms.is_some_and(|wall_ms| uptime_ms >= Some(MAX_MARGIN_MS.min(wall_ms / 2)))
 }

@@ -14,7 +14,8 @@ use super::prune::{PruneOptions, PruneOutcome, prune, replace_expired};
 use super::restore_point::RestorePoint;
 use super::segment::{ArchivePosition, ArchiveSegment, ArchiveSegmentHeader};
 
-/// A blocking operation on the archive's bucket. The archiver does no I/O itself, so its caller runs each job on a separate thread and passes the result back.
+/// A blocking operation on the archive's bucket. The archiver does no I/O itself, so its caller
+/// runs each job on a separate thread and passes the result back.
 #[derive(Debug)]
 pub enum BucketJob {
     /// Appends a segment to the log. The position is the start of the preceding segment, if there
@@ -22,16 +23,21 @@ pub enum BucketJob {
     Store(Box<ArchiveSegment>, Option<ArchivePosition>),
     /// Uploads the backup that was downloaded from the cluster, as a base backup.
     Upload(BaseBackup),
-    /// Uploads the downloaded backup to a full volume, and deletes this cluster's older backups and log, all of which are older than the retention. That frees space, so that archiving can resume.
+    /// Uploads the downloaded backup to a full volume, and deletes this cluster's older backups and
+    /// log, all of which are older than the retention. That frees space, so that archiving can
+    /// resume.
     Replace {
         /// The downloaded backup.
         base: BaseBackup,
-        /// The header of the log's last segment when the archiver decided to replace the log. If the log has changed since, another archiver is writing it, and the job deletes nothing.
+        /// The header of the log's last segment when the archiver decided to replace the log. If
+        /// the log has changed since, another archiver is writing it, and the job deletes nothing.
         expired_tip: Box<ArchiveSegmentHeader>,
-        /// The newest backup in the archive when the archiver decided to replace it. If another archiver has stored one since, the job deletes nothing.
+        /// The newest backup in the archive when the archiver decided to replace it. If another
+        /// archiver has stored one since, the job deletes nothing.
         expired_base: Option<BaseBackup>,
     },
-    /// Lists the newest backup and the log after it, to notice a lost object before a restore needs it.
+    /// Lists the newest backup and the log after it, to notice a lost object before a restore needs
+    /// it.
     Check,
     /// Deletes the backups and log objects that no restore within the retention period needs.
     Prune(PruneOptions),
@@ -55,10 +61,12 @@ pub enum BucketJobResult {
     Merged(Result<LogMergeOutcome, ArchiveError>),
 }
 
-/// A summary of the newest backup and the log after it, as a listing of the bucket found them. It tells the archiver whether the latest state can be restored, and when a new backup is due.
+/// A summary of the newest backup and the log after it, as a listing of the bucket found them. It
+/// tells the archiver whether the latest state can be restored, and when a new backup is due.
 #[derive(Clone, Debug, Default)]
 pub struct TimelineCheck {
-    /// The header of the log's last readable segment, after which an archiver continues. `None` if there is none.
+    /// The header of the log's last readable segment, after which an archiver continues. `None` if
+    /// there is none.
     pub(super) tip: Option<ArchiveSegmentHeader>,
     pub(super) newest_base: Option<BaseBackup>,
     /// The newest base backup, if an unbroken log leads from it to the last segment.
@@ -67,7 +75,9 @@ pub struct TimelineCheck {
     pub(super) loss: Option<ArchiveError>,
     /// The size of the log after the newest base backup.
     pub(super) log_bytes: u64,
-    /// The wall-clock time before which every acknowledged write can be restored. If nothing can be restored, it is the time at which archiving of this cluster began, so that the reported lag covers the whole period.
+    /// The wall-clock time before which every acknowledged write can be restored. If nothing can be
+    /// restored, it is the time at which archiving of this cluster began, so that the reported lag
+    /// covers the whole period.
     pub(super) complete_until_ms: Option<u64>,
 }
 

@@ -186,9 +186,12 @@ pub(super) struct LogObject {
     /// The part of the log in this object. A segment's name gives only its start, so `end` equals
     /// `start` until the header is read.
     pub(super) extent: ArchiveExtent,
-    /// True if all fields of `extent` are known. A listing gives them for a merged object, whose name contains them. For a single segment it gives only the start, until the header is read.
+    /// True if all fields of `extent` are known. A listing gives them for a merged object, whose
+    /// name contains them. For a single segment it gives only the start, until the header is read.
     pub(super) has_full_extent: bool,
-    /// The number of merges that produced this object: 0 for a single segment, 1 for a pack (merged object) of segments, 2 for a pack of such packs. Only objects of the same level are merged together.
+    /// The number of merges that produced this object: 0 for a single segment, 1 for a pack (merged
+    /// object) of segments, 2 for a pack of such packs. Only objects of the same level are merged
+    /// together.
     pub(super) level: u8,
     pub(super) bytes: u64,
 }
@@ -224,7 +227,8 @@ impl LogObject {
 
     /// Parses the name of a segment or a pack. Returns `None` for any other name.
     fn parse(name: &str, bytes: u64) -> Option<LogObject> {
-        // A merged object's name begins with its end position, followed by the other fields. A single segment's name has only its start position, which therefore lands in `end` here.
+        // A merged object's name begins with its end position, followed by the other fields. A
+        // single segment's name has only its start position, which therefore lands in `end` here.
         let [
             end_revision,
             end_idle,
@@ -288,7 +292,8 @@ pub enum AppendOutcome {
     /// Another archiver has already stored a different segment at this position. The fields are
     /// that segment and its size.
     Existing(Box<ArchiveSegment>, u64),
-    /// The segment does not follow the end of the log: its position was already merged or pruned, or the preceding segment is lost. The archiver must list the log again to find the real end.
+    /// The segment does not follow the end of the log: its position was already merged or pruned,
+    /// or the preceding segment is lost. The archiver must list the log again to find the real end.
     Detached,
     /// A corrupt object already has the segment's name.
     Blocked(ArchiveError),
@@ -382,7 +387,9 @@ impl ArchiveTimeline {
         Ok(bases)
     }
 
-    /// Lists the log from the position `from` on: at least the single segments that begin there or later, and the merged objects that end there or later. The result is sorted by start, and a merged object comes before any leftover objects that it contains.
+    /// Lists the log from the position `from` on: at least the single segments that begin there or
+    /// later, and the merged objects that end there or later. The result is sorted by start, and a
+    /// merged object comes before any leftover objects that it contains.
     pub(super) fn list(&self, from: ArchivePosition) -> io::Result<Vec<LogObject>> {
         let after = match (from.revision, from.idle_count) {
             (0, _) => String::new(),
@@ -444,7 +451,9 @@ impl ArchiveTimeline {
             Some(all) if all == object.extent => Ok(segments),
             Some(all) if object.level == 0 && all.start == object.extent.start => {
                 match object.has_full_extent {
-                    // The segment's header differs from the one read earlier. The original was merged into a larger object and deleted, and a delayed archiver has reused its name. Report it as missing, so that the reader lists the log again.
+                    // The segment's header differs from the one read earlier. The original was
+                    // merged into a larger object and deleted, and a delayed archiver has reused
+                    // its name. Report it as missing, so that the reader lists the log again.
                     true => Err(ArchiveError::Missing(self.object_name(object))),
                     false => Ok(segments),
                 }

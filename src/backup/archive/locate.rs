@@ -29,7 +29,9 @@ impl TimelineCatalog {
             }
             Some(RestorePoint::Revision(revision)) => (revision, self.epoch_of(revision), None),
             Some(RestorePoint::Time(time_ms)) => match times::find(self, time_ms)? {
-                // The part of the log that was written at the requested time cannot be restored. Try the same revision from the other side of an archiver's reconnect, and warn, because the cluster may have been replaced at that reconnect.
+                // The part of the log that was written at the requested time cannot be restored.
+                // Try the same revision from the other side of an archiver's reconnect, and warn,
+                // because the cluster may have been replaced at that reconnect.
                 (revision, epoch, warning) if self.span_of(revision, epoch).is_none() => {
                     let warning = warning
                         .filter(|inexact| !inexact.is_brief())
@@ -40,13 +42,17 @@ impl TimelineCatalog {
             },
         };
 
-        // A revision can be restored if a backup and the unbroken log after it cover it. Failing that, the log may be replayed across reconnects of the archiver, if a later backup can confirm the result or the user accepts the risk.
+        // A revision can be restored if a backup and the unbroken log after it cover it. Failing
+        // that, the log may be replayed across reconnects of the archiver, if a later backup can
+        // confirm the result or the user accepts the risk.
         let span = self.span_of(revision, epoch);
         let path = self.usable_replay_path(revision);
         let last = span.map(|covering| covering.last).or(path.as_ref().map(|across| across.last));
         let last = last.ok_or_else(|| self.outside_spans_error(revision))?;
 
-        // Reject a time that falls into a gap in the archive, because the last revision before the gap may lack writes from before that time. For a time after the very end of the log, a warning is enough.
+        // Reject a time that falls into a gap in the archive, because the last revision before the
+        // gap may lack writes from before that time. For a time after the very end of the log, a
+        // warning is enough.
         let requested_ms =
             if let Some(RestorePoint::Time(time_ms)) = restore_point { time_ms } else { u64::MAX };
         let is_end =
@@ -82,14 +88,19 @@ impl TimelineCatalog {
             requested_ms,
         };
 
-        // Warn if the archiver reconnected between the requested time and every backup from which the revision can be restored. If the cluster was replaced at that reconnect, the restored state is not the one from that time.
+        // Warn if the archiver reconnected between the requested time and every backup from which
+        // the revision can be restored. If the cluster was replaced at that reconnect, the restored
+        // state is not the one from that time.
         if requested_ms < u64::MAX && self.bases_of(&point).iter().all(|base| base.epoch != epoch) {
             point.warning.get_or_insert(RestoreWarning::OtherEpoch);
         }
         Ok(point)
     }
 
-    /// Returns the latest revision that can be restored, and a warning if the log has later ones that cannot. `reached` is the last revision that the newest backup and the unbroken log after it cover. With `--cross-seams`, the result may lie beyond it, across reconnects of the archiver.
+    /// Returns the latest revision that can be restored, and a warning if the log has later ones
+    /// that cannot. `reached` is the last revision that the newest backup and the unbroken log
+    /// after it cover. With `--cross-seams`, the result may lie beyond it, across reconnects of the
+    /// archiver.
     fn latest(&self, reached: u64) -> (u64, Option<RestoreWarning>) {
         let revision = match self.replay_path(reached + 1).map(|path| path.last.revision) {
             Some(end) if !self.trusts_reconnects => {
@@ -102,7 +113,9 @@ impl TimelineCatalog {
         (revision, end.or(lost).map(RestoreWarning::UnreachableLog))
     }
 
-    /// Returns the number of the newest epoch from which `revision` can be restored, or 0 if there is none. Epochs are the parts of the log between reconnects at which the cluster may have been replaced, so several can contain one revision.
+    /// Returns the number of the newest epoch from which `revision` can be restored, or 0 if there
+    /// is none. Epochs are the parts of the log between reconnects at which the cluster may have
+    /// been replaced, so several can contain one revision.
     fn epoch_of(&self, revision: u64) -> u64 {
         let base = self.bases.iter().rfind(|candidate| self.can_reach(candidate, revision));
         let runs = self.runs.iter().filter(|run| has_state(run, revision)).map(|run| run.epoch);

@@ -65,20 +65,24 @@ pub struct ArchiveLogReader {
 }
 
 impl TimelineCatalog {
-    /// Returns a reader for the revisions from `first` to `last`. Revisions that the archiver missed appear as a segment without changes, not as an error.
+    /// Returns a reader for the revisions from `first` to `last`. Revisions that the archiver
+    /// missed appear as a segment without changes, not as an error.
     #[must_use]
     pub fn log(&self, first: u64, last: u64) -> ArchiveLogReader {
         self.read_log(first, last, IdleSegments::Skip)
     }
 
-    /// Returns a reader for every segment of the log, so that all of them can be verified. That includes the segments without changes that an archiver stores while the cluster is idle.
+    /// Returns a reader for every segment of the log, so that all of them can be verified. That
+    /// includes the segments without changes that an archiver stores while the cluster is idle.
     pub(super) fn whole_log(&self) -> ArchiveLogReader {
         let (first, last) = self.revisions();
         self.read_log(first, last, IdleSegments::Include)
     }
 
     fn read_log(&self, first: u64, last: u64, idle_segments: IdleSegments) -> ArchiveLogReader {
-        // Select the objects that have a revision in the requested range. An object that was stored while the cluster was idle has no revision, so `start == end`, and it is selected only on request.
+        // Select the objects that have a revision in the requested range. An object that was stored
+        // while the cluster was idle has no revision, so `start == end`, and it is selected only on
+        // request.
         let is_wanted = |LogObject { extent, .. }: &&LogObject| {
             let start = extent.start.revision.max(first);
             let end = extent.end.revision.min(last + 1);
@@ -137,7 +141,8 @@ impl ArchiveLogReader {
                     self.segments = segments.into_iter().map(|segment| (object, segment)).collect()
                 }
                 Err(ArchiveError::Missing(_)) if self.relist_count < MAX_LISTINGS => {
-                    // An archiver has probably merged the object into a larger one and deleted it since the listing. List the log again to find the merged object.
+                    // An archiver has probably merged the object into a larger one and deleted it
+                    // since the listing. List the log again to find the merged object.
                     let read = |since| {
                         TimelineCatalog::read(&self.timeline, since)
                             .map_err(|error| (Box::new(object), error))

@@ -26,39 +26,46 @@ use super::segment::{
     ArchiveExtent, ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, SegmentContent, VERSION,
 };
 
-/// The number of log objects that are merged into one. A busy cluster produces a segment a second, so the first merge gives objects of a minute, and the second of an hour.
+/// The number of log objects that are merged into one. A busy cluster produces a segment a second,
+/// so the first merge gives objects of a minute, and the second of an hour.
 pub const FAN_IN: usize = 60;
 /// The maximum total size of the objects in a pack. A merge holds three copies of them in memory.
 const MAX_PACK_BYTES: u64 = 16 << 20;
 /// Small segments in a pack are joined up to this size, which compresses better. The size is
 /// limited because corruption makes a whole segment unreadable.
 const JOINED_BYTES: u64 = 256 << 10;
-/// The maximum number of groups of log objects that one call of [`merge`] merges. The next call continues with the rest.
+/// The maximum number of groups of log objects that one call of [`merge`] merges. The next call
+/// continues with the rest.
 const MAX_GROUPS: usize = 256;
 
 /// The result of a merge.
 #[derive(Debug, Default)]
 pub struct LogMergeOutcome {
-    /// The number of merged objects (packs) that were created. If there are any, another call may find more to merge.
+    /// The number of merged objects (packs) that were created. If there are any, another call may
+    /// find more to merge.
     pub pack_count: usize,
     /// The error for a corrupt object, which was left in place.
     pub corruption: Option<ArchiveError>,
     /// The error of a failed delete. Merging continues despite it, because readers use the pack and
     /// ignore its parts.
     pub delete_error: Option<ArchiveError>,
-    /// The log position at which the next merge starts its listing. Earlier objects need no further merging, and skipping them keeps the listing short.
+    /// The log position at which the next merge starts its listing. Earlier objects need no further
+    /// merging, and skipping them keeps the listing short.
     pub next: ArchivePosition,
 }
 
 /// The state of one call of [`merge`].
 struct LogMerger<'a> {
     timeline: &'a ArchiveTimeline,
-    /// The position of the one segment that is kept even after it is merged. An archiver of an older release cannot see merged objects. It finds this segment, sees the newer format and stops, instead of starting a new log.
+    /// The position of the one segment that is kept even after it is merged. An archiver of an
+    /// older release cannot see merged objects. It finds this segment, sees the newer format and
+    /// stops, instead of starting a new log.
     guard: Option<ArchivePosition>,
     merged: LogMergeOutcome,
 }
 
-/// Merges each complete group of `fan_in` log objects into one, from the position `from` on. Does nothing if the log is empty, or its last segment is still in the older archive format.
+/// Merges each complete group of `fan_in` log objects into one, from the position `from` on. Does
+/// nothing if the log is empty, or its last segment is still in the older archive format.
 ///
 /// # Errors
 /// When the bucket fails. The next call continues the work.
@@ -112,7 +119,8 @@ pub fn merge(
             count += 1;
         }
 
-        // Remember the first object that may still need merging, so that the next call starts its listing there.
+        // Remember the first object that may still need merging, so that the next call starts its
+        // listing there.
         if first.level < 2 && (is_useful || !is_finished) {
             pending.get_or_insert(first);
         }
@@ -121,7 +129,8 @@ pub fn merge(
     if merger.merged.delete_error.is_none()
         && let Some(object) = pending.or(objects.last())
     {
-        // Listings go by name. A single segment is named after its start position, but a merged object after its end, so the next listing must start there to include it.
+        // Listings go by name. A single segment is named after its start position, but a merged
+        // object after its end, so the next listing must start there to include it.
         merger.merged.next =
             if object.level == 0 { object.extent.start } else { object.extent.end };
     }
@@ -133,7 +142,8 @@ impl LogMerger<'_> {
         object.level == 0 && Some(object.extent.start) == self.guard
     }
 
-    /// Deletes the log objects whose content is already in a larger, merged object. An interrupted merge or a delayed archiver leaves such duplicates behind.
+    /// Deletes the log objects whose content is already in a larger, merged object. An interrupted
+    /// merge or a delayed archiver leaves such duplicates behind.
     fn delete_covered(&mut self, from: ArchivePosition) -> Result<(), ArchiveError> {
         let listing = self.timeline.list(from)?;
         self.guard = format_1_guard(&listing);
@@ -167,7 +177,8 @@ impl LogMerger<'_> {
             return Ok(());
         }
 
-        // The merged object is corrupt or missing. If the objects that it was made from are all still intact, delete a corrupt one, so that they are merged again.
+        // The merged object is corrupt or missing. If the objects that it was made from are all
+        // still intact, delete a corrupt one, so that they are merged again.
         let mut end = pack.extent.start;
         for part in parts {
             let bytes = self.timeline.fetch(&[*part], u64::MAX).remove(0);

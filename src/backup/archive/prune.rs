@@ -35,24 +35,32 @@ use super::restore_point::RestorePoint;
 use super::segment::{ArchivePosition, ArchiveSegmentHeader};
 use super::segment_builder::PROBE_INTERVAL_MS;
 
-/// The time without a new log segment after which a cluster is certainly no longer being archived. A running archiver stores a segment in half of this time, even if its cluster is idle.
+/// The time without a new log segment after which a cluster is certainly no longer being archived.
+/// A running archiver stores a segment in half of this time, even if its cluster is idle.
 const ENDED_AFTER_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
 /// Base backups and log objects of one timeline, which are to be deleted.
 type TimelineObjects = (Vec<BaseBackup>, Vec<LogObject>);
 
-/// States whether a running archiver or the operator's command deletes expired objects. The operator may delete more, because the command is deliberate.
+/// States whether a running archiver or the operator's command deletes expired objects. The
+/// operator may delete more, because the command is deliberate.
 #[derive(Clone, Copy, Debug)]
 pub enum PruneInitiator {
-    /// The periodic pruning by `mokv archive run`, which always keeps the latest state of each archived cluster.
+    /// The periodic pruning by `mokv archive run`, which always keeps the latest state of each
+    /// archived cluster.
     Archiver {
-        /// The number of the timeline (one cluster's archived history) that this archiver writes, or `None` until it has confirmed that this history is its cluster's. `--retention` can shorten the retention of this timeline only.
+        /// The number of the timeline (one cluster's archived history) that this archiver writes,
+        /// or `None` until it has confirmed that this history is its cluster's. `--retention` can
+        /// shorten the retention of this timeline only.
         own_timeline: Option<u32>,
         /// The current reading of the archiver's uptime clock, which advances only while an
         /// archiver runs.
         uptime_ms: u64,
     },
-    /// The command `mokv archive prune`, for the timeline (one cluster's archived history) with this number, or for all. Unlike an archiver, it also counts periods in which no archiver ran toward an object's age, up to the last time in the archive. A timeline's latest state is deleted only if its number is given.
+    /// The command `mokv archive prune`, for the timeline (one cluster's archived history) with
+    /// this number, or for all. Unlike an archiver, it also counts periods in which no archiver ran
+    /// toward an object's age, up to the last time in the archive. A timeline's latest state is
+    /// deleted only if its number is given.
     Operator(Option<u32>),
 }
 
@@ -68,7 +76,10 @@ pub struct PruneOptions {
 }
 
 impl PruneOptions {
-    /// Returns the retention to apply to one cluster's archived history: `--retention`, or else the value in its last log segment. An archiver applies the flag only to its own cluster, so that it cannot delete another cluster's backups early. Until it knows which history is its own, the flag can only lengthen a stored retention.
+    /// Returns the retention to apply to one cluster's archived history: `--retention`, or else the
+    /// value in its last log segment. An archiver applies the flag only to its own cluster, so that
+    /// it cannot delete another cluster's backups early. Until it knows which history is its own,
+    /// the flag can only lengthen a stored retention.
     fn retention_of(&self, catalog: &TimelineCatalog) -> Option<u64> {
         let stored = stored_retention_ms(catalog);
         match self.initiator {
@@ -102,13 +113,20 @@ pub struct PruneOutcome {
     pub oldest_kept: Option<BaseBackup>,
     /// The error for a corrupt base backup, because of which earlier objects were kept.
     pub corruption: Option<ArchiveError>,
-    /// Set if this cluster has not been archived for longer than its retention, and the archive has a later state of another cluster. Its last backup and log are kept and only reported, because they may be the only copy of its data. The operator can delete them with `mokv archive prune --timeline`.
+    /// Set if this cluster has not been archived for longer than its retention, and the archive has
+    /// a later state of another cluster. Its last backup and log are kept and only reported,
+    /// because they may be the only copy of its data. The operator can delete them with
+    /// `mokv archive prune --timeline`.
     pub expired_timeline: Option<ExpiredTimeline>,
-    /// The retention stored in the log, if the operator passed `--timeline` with a shorter `--retention`, but that cluster's history cannot be deleted whole. Nothing is deleted then, so that a mistyped number cannot erase the history of production.
+    /// The retention stored in the log, if the operator passed `--timeline` with a shorter
+    /// `--retention`, but that cluster's history cannot be deleted whole. Nothing is deleted then,
+    /// so that a mistyped number cannot erase the history of production.
     pub blocking_retention_ms: Option<u64>,
 }
 
-/// The archived history of a cluster that has not been archived for longer than its retention. It may be the only copy of that cluster's data, so it is kept until the operator deletes it with `mokv archive prune --timeline`.
+/// The archived history of a cluster that has not been archived for longer than its retention. It
+/// may be the only copy of that cluster's data, so it is kept until the operator deletes it with
+/// `mokv archive prune --timeline`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredTimeline {
     /// The number that identifies this history in the archive, as `--timeline` takes it.
@@ -119,12 +137,15 @@ pub struct ExpiredTimeline {
     pub ended_ms: u64,
     /// The size of its objects.
     pub bytes: u64,
-    /// True if a full backup is left. Without one, as after an interrupted deletion, the remaining log cannot be restored.
+    /// True if a full backup is left. Without one, as after an interrupted deletion, the remaining
+    /// log cannot be restored.
     pub has_base: bool,
 }
 
 impl ExpiredTimeline {
-    /// Describes one cluster's archived history if all of it is older than its retention and the archive has a later state of another cluster, so that the operator may delete it. `whole` is its complete listing, and `all` has at least the latest part of every other history.
+    /// Describes one cluster's archived history if all of it is older than its retention and the
+    /// archive has a later state of another cluster, so that the operator may delete it. `whole` is
+    /// its complete listing, and `all` has at least the latest part of every other history.
     #[must_use]
     pub fn of(whole: &TimelineCatalog, all: &[TimelineCatalog]) -> Option<ExpiredTimeline> {
         let retention_ms = stored_retention_ms(whole)?;
@@ -139,16 +160,22 @@ impl ExpiredTimeline {
     }
 }
 
-/// The times up to which archived objects have expired: the current reading of each of three clocks, minus the retention.
+/// The times up to which archived objects have expired: the current reading of each of three
+/// clocks, minus the retention.
 ///
-/// One clock is not enough, because a date that jumps ahead would expire the whole archive. An object must be older than `wall_ms`, and also older than `uptime_ms` or `operator_ms`, which such a jump does not move.
+/// One clock is not enough, because a date that jumps ahead would expire the whole archive. An
+/// object must be older than `wall_ms`, and also older than `uptime_ms` or `operator_ms`, which
+/// such a jump does not move.
 #[derive(Clone, Copy)]
 struct ExpiryCutoff {
     /// The cutoff on the wall clock, which is the date.
     wall_ms: u64,
     /// The cutoff on the uptime clock, which advances only while an archiver runs.
     uptime_ms: u64,
-    /// For `mokv archive prune`, the last wall-clock time in the archive minus the retention. For an archiver it is 0, and expires nothing. With it, the command can also delete objects that grew old while no archiver ran. It is not applied to an object that is dated before its predecessor, because the clock was wrong then.
+    /// For `mokv archive prune`, the last wall-clock time in the archive minus the retention. For
+    /// an archiver it is 0, and expires nothing. With it, the command can also delete objects that
+    /// grew old while no archiver ran. It is not applied to an object that is dated before its
+    /// predecessor, because the clock was wrong then.
     operator_ms: u64,
 }
 
@@ -175,11 +202,15 @@ impl ExpiryCutoff {
         }
     }
 
-    /// Returns true if an object is older than the retention. `time_ms` is the wall-clock time at which it was written, and `uptime_ms` the total running time of archivers then. `latest_ms` is the greatest wall-clock time of all objects up to this one. A lower `time_ms` shows that the clock was wrong, so only `uptime_ms` can confirm the object's age.
+    /// Returns true if an object is older than the retention. `time_ms` is the wall-clock time at
+    /// which it was written, and `uptime_ms` the total running time of archivers then. `latest_ms`
+    /// is the greatest wall-clock time of all objects up to this one. A lower `time_ms` shows that
+    /// the clock was wrong, so only `uptime_ms` can confirm the object's age.
     fn has_expired(self, time_ms: u64, uptime_ms: u64, latest_ms: u64) -> bool {
         let is_in_order = time_ms >= latest_ms;
         let is_expired_by_uptime = match uptime_ms {
-            // The older archive format does not record the running time of archivers. That clock starts at the wall-clock time, so compare the object's date with it instead.
+            // The older archive format does not record the running time of archivers. That clock
+            // starts at the wall-clock time, so compare the object's date with it instead.
             0 => is_in_order && time_ms <= self.uptime_ms,
             _ => is_before([time_ms, uptime_ms], [self.wall_ms, self.uptime_ms]),
         };
@@ -188,9 +219,12 @@ impl ExpiryCutoff {
     }
 }
 
-/// Deletes the backups and log objects that no restore within the retention period needs. For each archived cluster, that is everything before the newest backup that is older than the retention. That backup is verified first.
+/// Deletes the backups and log objects that no restore within the retention period needs. For each
+/// archived cluster, that is everything before the newest backup that is older than the retention.
+/// That backup is verified first.
 ///
-/// If the operator names one cluster's history with `--timeline`, deletes it whole, provided that all of it is older than the retention and the archive has a later state of another cluster.
+/// If the operator names one cluster's history with `--timeline`, deletes it whole, provided that
+/// all of it is older than the retention and the archive has a later state of another cluster.
 ///
 /// # Errors
 /// When the bucket fails. The next pruning continues the work.
@@ -198,7 +232,8 @@ pub fn prune(
     bucket: &Arc<dyn ArchiveBucket>,
     options: PruneOptions,
 ) -> Result<Vec<PruneOutcome>, ArchiveError> {
-    // List the history of every archived cluster, even one without a backup. An interrupted deletion can leave just a log, which must still be reported and deleted.
+    // List the history of every archived cluster, even one without a backup. An interrupted
+    // deletion can leave just a log, which must still be reported and deleted.
     let all = TimelineCatalog::read_all(
         &ArchiveTimeline::all(bucket)?,
         Some(RestorePoint::LATEST),
@@ -244,7 +279,9 @@ pub fn prune(
             }
         }
 
-        // Report a cluster's history that the operator could delete whole. That requires a later state of another cluster in the archive. Check this first, because the complete listing for the age test is slow.
+        // Report a cluster's history that the operator could delete whole. That requires a later
+        // state of another cluster in the archive. Check this first, because the complete listing
+        // for the age test is slow.
         if named.is_none() && replacement_of(catalog, &all).is_some() {
             pruned.expired_timeline =
                 ExpiredTimeline::of(&TimelineCatalog::read(timeline, None)?, &all);
@@ -259,7 +296,8 @@ fn stored_retention_ms(catalog: &TimelineCatalog) -> Option<u64> {
     catalog.tip?.retention_ms
 }
 
-/// Returns the time at which a cluster was last archived: that of its last log entry or its newest backup, whichever is later.
+/// Returns the time at which a cluster was last archived: that of its last log entry or its newest
+/// backup, whichever is later.
 fn last_ms(catalog: &TimelineCatalog) -> u64 {
     let tip_ms = catalog.tip.map(|tip| tip.extent.to_ms);
     let base_ms = catalog.bases.last().map(|base| base.time_ms);
@@ -267,7 +305,9 @@ fn last_ms(catalog: &TimelineCatalog) -> u64 {
     tip_ms.max(base_ms).unwrap_or(0)
 }
 
-/// Returns the most recently written history in the archive that can be restored, if it is not `ended` and reaches a later time. Without such a successor, `ended` holds the archive's latest state and must not be deleted.
+/// Returns the most recently written history in the archive that can be restored, if it is not
+/// `ended` and reaches a later time. Without such a successor, `ended` holds the archive's latest
+/// state and must not be deleted.
 fn replacement_of<'a>(
     ended: &TimelineCatalog,
     all: &'a [TimelineCatalog],
@@ -281,7 +321,8 @@ fn replacement_of<'a>(
     (is_other && is_later).then_some(latest)
 }
 
-/// Returns true if the operator may delete one cluster's archived history whole: all of it is older than `retention_ms`, and a later state of another cluster can be restored from the archive.
+/// Returns true if the operator may delete one cluster's archived history whole: all of it is older
+/// than `retention_ms`, and a later state of another cluster can be restored from the archive.
 pub(super) fn is_expired_timeline(
     whole: &TimelineCatalog,
     all: &[TimelineCatalog],
@@ -299,7 +340,9 @@ pub(super) fn is_expired_timeline(
         && replacement_of(whole, all).is_some()
 }
 
-/// Returns all objects of one cluster's archived history, if it is older than the retention and a later state of another cluster can be restored. The newest backup of that other cluster is verified first, or the deletion could remove the archive's only intact backup.
+/// Returns all objects of one cluster's archived history, if it is older than the retention and a
+/// later state of another cluster can be restored. The newest backup of that other cluster is
+/// verified first, or the deletion could remove the archive's only intact backup.
 fn whole_timeline_if_expired(
     timeline: &ArchiveTimeline,
     all: &[TimelineCatalog],
@@ -310,7 +353,10 @@ fn whole_timeline_if_expired(
     let Some(replacement) = replacement_of(&whole, all) else { return Ok(None) };
     let newest = replacement.bases.last().expect("an heir is restorable");
 
-    // The archiver of an idle production cluster stores a segment only every 30 s. If a restore drill writes to the same archive, production can therefore look stopped, and a very short `--retention` would delete its history. So if both were archived at the same time, require a longer period without new segments.
+    // The archiver of an idle production cluster stores a segment only every 30 s. If a restore
+    // drill writes to the same archive, production can therefore look stopped, and a very short
+    // `--retention` would delete its history. So if both were archived at the same time, require a
+    // longer period without new segments.
     let min_silence_ms = match stored_retention_ms(&whole) {
         Some(stored_ms) if whole.overlaps(replacement) => stored_ms.min(ENDED_AFTER_MS),
         _ => 0,
@@ -322,7 +368,8 @@ fn whole_timeline_if_expired(
         return Ok(None);
     }
 
-    // Verifying the backup took a while. If an archiver has appended to this log meanwhile, its cluster is still in use, so delete nothing.
+    // Verifying the backup took a while. If an archiver has appended to this log meanwhile, its
+    // cluster is still in use, so delete nothing.
     let objects = timeline.list(ArchivePosition::default())?;
     let is_unchanged =
         TimelineCatalog::read(timeline, Some(RestorePoint::LATEST))?.tip == whole.tip;
@@ -330,7 +377,9 @@ fn whole_timeline_if_expired(
     Ok(is_unchanged.then_some((whole.bases, objects)))
 }
 
-/// Returns the backups and log objects to delete: those before the newest intact backup that is older than the retention. That backup is kept, because a restore to the start of the retention period begins with it.
+/// Returns the backups and log objects to delete: those before the newest intact backup that is
+/// older than the retention. That backup is kept, because a restore to the start of the retention
+/// period begins with it.
 fn expired_objects(
     timeline: &ArchiveTimeline,
     cutoff: ExpiryCutoff,
@@ -347,7 +396,8 @@ fn expired_objects(
 
     for index in (0..bases.len()).rev().filter(|index| expired_flags[*index]) {
         let Some(objects) = unneeded_log(timeline, &bases[index])? else { continue };
-        // The backup that is kept must be intact before earlier objects are deleted. Verifying it downloads all of it, so skip that if nothing precedes it.
+        // The backup that is kept must be intact before earlier objects are deleted. Verifying it
+        // downloads all of it, so skip that if nothing precedes it.
         if index == 0 && objects.is_empty() || is_intact(timeline, &bases[index], pruned)? {
             pruned.oldest_kept = Some(bases[index]);
             bases.truncate(index);
@@ -372,9 +422,12 @@ fn is_intact(
     Ok(false)
 }
 
-/// Returns the log objects that a restore from `base` or from a later backup does not need, so that they can be deleted.
+/// Returns the log objects that a restore from `base` or from a later backup does not need, so that
+/// they can be deleted.
 ///
-/// Returns `None` if the log of an earlier backup continues past `base` on a separate branch, whose objects are still needed. Such a branch arises if the last segments were lost, and two archivers then wrote different epoch numbers for a while.
+/// Returns `None` if the log of an earlier backup continues past `base` on a separate branch, whose
+/// objects are still needed. Such a branch arises if the last segments were lost, and two archivers
+/// then wrote different epoch numbers for a while.
 fn unneeded_log(
     timeline: &ArchiveTimeline,
     base: &BaseBackup,
@@ -400,7 +453,9 @@ fn unneeded_log(
     };
     let first = objects.iter().find(is_needed).or(objects.last()).map(|object| object.extent.start);
 
-    // A restore finds the log that belongs to a backup by their common epoch number, which changes when the archiver reconnects to a possibly replaced cluster. If it changed right after the backup, only an object from before the backup has that number, so keep the last such object.
+    // A restore finds the log that belongs to a backup by their common epoch number, which changes
+    // when the archiver reconnects to a possibly replaced cluster. If it changed right after the
+    // backup, only an object from before the backup has that number, so keep the last such object.
     let last_of_epoch = objects
         .iter()
         .rfind(|object| object.extent.epoch == base.epoch)
@@ -411,7 +466,9 @@ fn unneeded_log(
     Ok(Some(listed_before(timeline, first.unwrap_or_default())?))
 }
 
-/// Lists the log objects that end at or before the position `first`, for deletion. Omits the newest segment whose name an archiver of an older release can parse. Such an archiver must find it and stop at its newer format, or it would start a new log and prune the archive.
+/// Lists the log objects that end at or before the position `first`, for deletion. Omits the newest
+/// segment whose name an archiver of an older release can parse. Such an archiver must find it and
+/// stop at its newer format, or it would start a new log and prune the archive.
 fn listed_before(timeline: &ArchiveTimeline, first: ArchivePosition) -> io::Result<Vec<LogObject>> {
     let mut listing = timeline.list(ArchivePosition::default())?;
     let guard = format_1_guard(&listing);
@@ -421,9 +478,13 @@ fn listed_before(timeline: &ArchiveTimeline, first: ArchivePosition) -> io::Resu
     Ok(listing)
 }
 
-/// Stores `backup` on a full volume, and deletes the cluster's earlier backups and log, all of which are older than the retention. Fails if the last segment is no longer `tip` or the newest backup no longer `newest`, because another archiver has then written meanwhile.
+/// Stores `backup` on a full volume, and deletes the cluster's earlier backups and log, all of
+/// which are older than the retention. Fails if the last segment is no longer `tip` or the newest
+/// backup no longer `newest`, because another archiver has then written meanwhile.
 ///
-/// If the new backup does not fit, the log is deleted first, and only the old backups can be restored until the upload ends. This is the only case in which an archiver gives up its latest restorable state, and it does so only while it holds a later backup of the cluster.
+/// If the new backup does not fit, the log is deleted first, and only the old backups can be
+/// restored until the upload ends. This is the only case in which an archiver gives up its latest
+/// restorable state, and it does so only while it holds a later backup of the cluster.
 pub(super) fn replace_expired(
     timeline: &ArchiveTimeline,
     (tip, newest): (ArchiveSegmentHeader, Option<BaseBackup>),

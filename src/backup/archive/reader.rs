@@ -54,12 +54,15 @@ pub struct ArchiveVerifyReport {
 
 /// The listings of an archive's timelines, among which a restore must choose.
 pub struct ArchiveReader {
-    /// One listing for each timeline (the archived history of one cluster) that is not empty, the oldest first.
+    /// One listing for each timeline (the archived history of one cluster) that is not empty, the
+    /// oldest first.
     pub catalogs: Vec<TimelineCatalog>,
 }
 
 impl ArchiveReader {
-    /// Lists the backups and the log of each archived cluster. `since` is the earliest revision or time that the caller wants to restore, and objects that only earlier ones need may be left out. `None` lists everything.
+    /// Lists the backups and the log of each archived cluster. `since` is the earliest revision or
+    /// time that the caller wants to restore, and objects that only earlier ones need may be left
+    /// out. `None` lists everything.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
@@ -74,13 +77,17 @@ impl ArchiveReader {
         Ok(ArchiveReader { catalogs: TimelineCatalog::read_all(timelines, since, has_latest)? })
     }
 
-    /// Returns the listing of the timeline (one cluster's archived history) with this number, if it was listed.
+    /// Returns the listing of the timeline (one cluster's archived history) with this number, if it
+    /// was listed.
     #[must_use]
     pub fn catalog(&self, timeline: u32) -> Option<&TimelineCatalog> {
         self.catalogs.iter().find(|catalog| catalog.timeline.number == timeline)
     }
 
-    /// Chooses which cluster's history to read if the user passes no `--timeline`: the newest one that has a backup or a change. If `at` is a time, only histories that had begun by then count. A history is skipped if another cluster was archived alongside it and for a whole retention period after it stopped, as happens after a restore drill.
+    /// Chooses which cluster's history to read if the user passes no `--timeline`: the newest one
+    /// that has a backup or a change. If `at` is a time, only histories that had begun by then
+    /// count. A history is skipped if another cluster was archived alongside it and for a whole
+    /// retention period after it stopped, as happens after a restore drill.
     #[must_use]
     pub fn choose(&self, at: Option<RestorePoint>) -> Option<&TimelineCatalog> {
         let time_ms =
@@ -95,21 +102,29 @@ impl ArchiveReader {
         newest.or(all.next()).or(self.catalogs.last())
     }
 
-    /// Returns the oldest history of another cluster that was still being archived after `chosen` began. Either could be the one that the user wants, so a restore then requires `--timeline`. A history that stopped a whole retention period before the last write to `chosen` does not count.
+    /// Returns the oldest history of another cluster that was still being archived after `chosen`
+    /// began. Either could be the one that the user wants, so a restore then requires `--timeline`.
+    /// A history that stopped a whole retention period before the last write to `chosen` does not
+    /// count.
     #[must_use]
     pub fn overlapping(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
         self.catalogs.iter().find(|other| other.overlaps(chosen) && !chosen.outlasts(other))
     }
 
-    /// Returns the history of another cluster that was archived alongside `chosen`, but stopped a whole retention period before the last write to `chosen`. A restore passes over it, and only warns that it exists.
+    /// Returns the history of another cluster that was archived alongside `chosen`, but stopped a
+    /// whole retention period before the last write to `chosen`. A restore passes over it, and only
+    /// warns that it exists.
     #[must_use]
     pub fn outlasted(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
         self.catalogs.iter().rfind(|other| chosen.outlasts(other))
     }
 
-    /// Returns the earlier archived history that most likely has the user's data, if `chosen` began below its last revision.
+    /// Returns the earlier archived history that most likely has the user's data, if `chosen` began
+    /// below its last revision.
     ///
-    /// That happens when a cluster loses all its disks and starts again at revision 1, so that `chosen` has none of the earlier data. It can happen twice, so a history that itself began with such a drop is the last choice.
+    /// That happens when a cluster loses all its disks and starts again at revision 1, so that
+    /// `chosen` has none of the earlier data. It can happen twice, so a history that itself began
+    /// with such a drop is the last choice.
     #[must_use]
     pub fn pre_rollback_timeline(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
         let candidates =
@@ -121,30 +136,40 @@ impl ArchiveReader {
         })
     }
 
-    /// Returns true if the archived history `later` began below the last revision of `earlier`, which suggests that the cluster restarted without its data. That stops counting once `earlier` is older than its retention.
+    /// Returns true if the archived history `later` began below the last revision of `earlier`,
+    /// which suggests that the cluster restarted without its data. That stops counting once
+    /// `earlier` is older than its retention.
     ///
-    /// The comparison uses the first revision of `later` rather than its last, because a few lock operations can take an empty cluster past the end of a short `earlier`. A deliberate restore that bumps the revision begins above all earlier histories, so it never counts.
+    /// The comparison uses the first revision of `later` rather than its last, because a few lock
+    /// operations can take an empty cluster past the end of a short `earlier`. A deliberate restore
+    /// that bumps the revision begins above all earlier histories, so it never counts.
     fn is_rolled_back_from(&self, later: &TimelineCatalog, earlier: &TimelineCatalog) -> bool {
         let Some((first, end)) = later.first_revision().zip(earlier.end()) else { return false };
         if later.timeline.number <= earlier.timeline.number || first >= end.revision {
             return false;
         }
 
-        // The drop in revision is reported until the earlier history is older than its retention. The older archive format stores no retention, so if neither history has one, it is always reported.
+        // The drop in revision is reported until the earlier history is older than its retention.
+        // The older archive format stores no retention, so if neither history has one, it is always
+        // reported.
         let stored = [earlier, later].into_iter().find_map(|catalog| catalog.tip?.retention_ms);
         let Some(retention_ms) = stored else { return true };
         if !is_expired_timeline(earlier, &self.catalogs, retention_ms) {
             return true;
         }
 
-        // The earlier history is older than its retention, but after a long outage that can be so before the cluster even restarts without its data. So keep reporting the loss while the new history has a lower revision and is itself younger than the retention.
+        // The earlier history is older than its retention, but after a long outage that can be so
+        // before the cluster even restarts without its data. So keep reporting the loss while the
+        // new history has a lower revision and is itself younger than the retention.
         later.spans.last().is_none_or(|span| {
             let age_ms = span.complete_until_ms.saturating_sub(later.begin_ms);
             span.last.revision < end.revision && age_ms < retention_ms
         })
     }
 
-    /// Rejects the history that was chosen by default if it began below the last revision of an earlier one. Its cluster may have restarted without its data, so the user must choose with `--timeline` rather than restore a nearly empty store by accident.
+    /// Rejects the history that was chosen by default if it began below the last revision of an
+    /// earlier one. Its cluster may have restarted without its data, so the user must choose with
+    /// `--timeline` rather than restore a nearly empty store by accident.
     ///
     /// # Errors
     /// When [`ArchiveReader::pre_rollback_timeline`] finds an earlier timeline.
@@ -155,9 +180,12 @@ impl ArchiveReader {
         }
     }
 
-    /// Returns how stale the archive is, for monitoring: the number of a timeline (one cluster's archived history), the time of its newest restorable state, and the age of that state. The age is `None` if the time is in the future.
+    /// Returns how stale the archive is, for monitoring: the number of a timeline (one cluster's
+    /// archived history), the time of its newest restorable state, and the age of that state. The
+    /// age is `None` if the time is in the future.
     ///
-    /// If several clusters were archived at the same time, the oldest timeline is reported, so that the archiver of a restore drill cannot hide a dead archiver of production.
+    /// If several clusters were archived at the same time, the oldest timeline is reported, so that
+    /// the archiver of a restore drill cannot hide a dead archiver of production.
     #[must_use]
     pub fn age(&self) -> Option<(u32, u64, Option<u64>)> {
         let chosen = self.choose(None)?;
@@ -208,17 +236,20 @@ impl ArchiveReader {
 }
 
 impl TimelineCatalog {
-    /// Lists the same backups and log again, because a merge or a pruning may have changed them. The result keeps the user's `--cross-seams` setting.
+    /// Lists the same backups and log again, because a merge or a pruning may have changed them.
+    /// The result keeps the user's `--cross-seams` setting.
     fn relist(&self, since: Option<RestorePoint>) -> Result<TimelineCatalog, UnrestorablePoint> {
         let catalog = TimelineCatalog::read(&self.timeline, since)
             .map_err(|error| self.unreadable_error(0, error))?;
         Ok(TimelineCatalog { trusts_reconnects: self.trusts_reconnects, ..catalog })
     }
 
-    /// Returns the store's state at `point`, with its history, by replaying the log on top of a full backup. If that backup is missing or corrupt, falls back on another one.
+    /// Returns the store's state at `point`, with its history, by replaying the log on top of a
+    /// full backup. If that backup is missing or corrupt, falls back on another one.
     ///
     /// # Errors
-    /// When the backups or the log that lead to the point cannot be read, or the replay crosses a reconnect of the archiver at which the cluster may have been replaced.
+    /// When the backups or the log that lead to the point cannot be read, or the replay crosses a
+    /// reconnect of the archiver at which the cluster may have been replaced.
     pub fn backup(
         &self,
         point: &ResolvedPoint,
@@ -228,7 +259,9 @@ impl TimelineCatalog {
         let mut whole = None;
         loop {
             let catalog = whole.as_ref().unwrap_or(self);
-            // If a backup is missing or corrupt, fall back only on one with the same epoch number. A different number means that the archiver reconnected in between, and may have reached a replaced cluster with other data.
+            // If a backup is missing or corrupt, fall back only on one with the same epoch number.
+            // A different number means that the archiver reconnected in between, and may have
+            // reached a replaced cluster with other data.
             let is_usable = |candidate: &BaseBackup| {
                 lost.keys().all(|lost| lost != candidate && lost.epoch == candidate.epoch)
             };

@@ -45,7 +45,10 @@ impl KeyHashes {
 }
 
 impl TimelineCatalog {
-    /// Finds a way to restore a revision that lies after a reconnect of the archiver, but before the next full backup: replaying the log from a backup before the reconnect. The cluster may have been replaced at the reconnect, so the result needs checking. Returns `None` if there is no such way, or if `revision` can be restored without one.
+    /// Finds a way to restore a revision that lies after a reconnect of the archiver, but before
+    /// the next full backup: replaying the log from a backup before the reconnect. The cluster may
+    /// have been replaced at the reconnect, so the result needs checking. Returns `None` if there
+    /// is no such way, or if `revision` can be restored without one.
     #[must_use]
     pub fn replay_path(&self, revision: u64) -> Option<ReplayPath> {
         if self
@@ -73,7 +76,9 @@ impl TimelineCatalog {
         });
 
         if earlier.is_empty() {
-            // A backup that replaced the expired log on a full volume has an epoch number that no segment shares, so the search by epoch above misses it. Accept any earlier backup whose revision this part of the log continues.
+            // A backup that replaced the expired log on a full volume has an epoch number that no
+            // segment shares, so the search by epoch above misses it. Accept any earlier backup
+            // whose revision this part of the log continues.
             let is_start = |base: &&BaseBackup| {
                 base.revision < revision && chain.iter().any(|run| has_state(run, base.revision))
             };
@@ -93,13 +98,18 @@ impl TimelineCatalog {
         })
     }
 
-    /// Returns the part of the log that leads to `revision` across reconnects of the archiver, if a restore may use it. The cluster may have been replaced at a reconnect, so a later backup must exist to check the result against, unless the user has passed `--cross-seams`.
+    /// Returns the part of the log that leads to `revision` across reconnects of the archiver, if a
+    /// restore may use it. The cluster may have been replaced at a reconnect, so a later backup
+    /// must exist to check the result against, unless the user has passed `--cross-seams`.
     pub(super) fn usable_replay_path(&self, revision: u64) -> Option<ReplayPath> {
         self.replay_path(revision)
             .filter(|path| self.trusts_reconnects || !path.later_bases.is_empty())
     }
 
-    /// Checks that the cluster was not replaced at the archiver's reconnects between the backup `base` and `revision`. Applies the log to the keys of `backup`, which was read from `base`, up to the next intact backup, and requires the same keys as in that one. Returns the warning to show for a restore of `revision`.
+    /// Checks that the cluster was not replaced at the archiver's reconnects between the backup
+    /// `base` and `revision`. Applies the log to the keys of `backup`, which was read from `base`,
+    /// up to the next intact backup, and requires the same keys as in that one. Returns the warning
+    /// to show for a restore of `revision`.
     pub(super) fn check_replay_path(
         &self,
         (revision, path): (u64, &ReplayPath),
@@ -138,7 +148,9 @@ impl TimelineCatalog {
                 Ok(()) if next.epoch == *path.epochs.end() => {
                     return Err(error_for(UnrestorableReason::SourceReplaced));
                 }
-                // The comparison is inconclusive: the keys differ, but the archiver reconnected again between `revision` and the later backup, or a part of the log is lost. Either may affect only revisions after the wanted one.
+                // The comparison is inconclusive: the keys differ, but the archiver reconnected
+                // again between `revision` and the later backup, or a part of the log is lost.
+                // Either may affect only revisions after the wanted one.
                 Ok(()) => break,
                 Err(UnrestorablePoint {
                     reason: UnrestorableReason::Unreadable(cause), ..

@@ -64,7 +64,8 @@ pub struct ArchivePosition {
     pub idle_count: u64,
 }
 
-/// The range of revisions and times that one segment of the archive's log covers, or several consecutive ones.
+/// The range of revisions and times that one segment of the archive's log covers, or several
+/// consecutive ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct ArchiveExtent {
     /// The position at which the preceding segment ends.
@@ -108,7 +109,8 @@ impl ArchiveExtent {
         self.hole_end >= self.start.revision
     }
 
-    /// Returns true if `next` follows directly, with no missed revisions and no reconnect at which the cluster may have been replaced. Only such neighbors may be merged into one object.
+    /// Returns true if `next` follows directly, with no missed revisions and no reconnect at which
+    /// the cluster may have been replaced. Only such neighbors may be merged into one object.
     pub(super) fn is_continued_by(&self, next: &ArchiveExtent) -> bool {
         (self.end, self.hole_end, self.epoch) == (next.start, next.hole_end, next.epoch)
     }
@@ -120,7 +122,9 @@ impl ArchiveExtent {
         ArchiveExtent { start: self.start, from_ms, to_ms, ..next }
     }
 
-    /// Makes the extent begin at `start`, so that its segment can follow one that ends there. The last revision stays the same. If no revision is left in the extent, its end gets the next `idle_count`, so that the following segment still has a distinct name.
+    /// Makes the extent begin at `start`, so that its segment can follow one that ends there. The
+    /// last revision stays the same. If no revision is left in the extent, its end gets the next
+    /// `idle_count`, so that the following segment still has a distinct name.
     pub(super) fn begin_at(&mut self, start: ArchivePosition) {
         self.start = start;
         self.end.idle_count =
@@ -139,7 +143,8 @@ impl ArchiveExtent {
     }
 }
 
-/// The header of a segment of the archive's log. It repeats everything that an archiver needs to continue the log, so a starting archiver can resume from the last header alone.
+/// The header of a segment of the archive's log. It repeats everything that an archiver needs to
+/// continue the log, so a starting archiver can resume from the last header alone.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ArchiveSegmentHeader {
     /// The range of revisions and times that the segment covers.
@@ -152,10 +157,13 @@ pub struct ArchiveSegmentHeader {
     /// segment was stored. It is 0 in the older format 1.
     #[prost(uint64, tag = "3")]
     pub uptime_ms: u64,
-    /// The period for which this cluster's backups and log are kept, if one is set. Pruning uses the value in the last segment, so that all archivers agree on it.
+    /// The period for which this cluster's backups and log are kept, if one is set. Pruning uses
+    /// the value in the last segment, so that all archivers agree on it.
     #[prost(uint64, optional, tag = "4")]
     pub retention_ms: Option<u64>,
-    /// A checksum of the events of the last archived revision. After a reconnect, the archiver watches from that revision again, and different events show that the cluster was replaced. `None` if the archiver missed that revision.
+    /// A checksum of the events of the last archived revision. After a reconnect, the archiver
+    /// watches from that revision again, and different events show that the cluster was replaced.
+    /// `None` if the archiver missed that revision.
     #[prost(message, optional, tag = "5")]
     pub(super) digest: Option<RevisionDigest>,
     /// The size of the content before compression.
@@ -165,7 +173,9 @@ pub struct ArchiveSegmentHeader {
     deflated_bytes: u64,
     #[prost(fixed32, tag = "8")]
     deflated_crc: u32,
-    /// The time at which archiving of this cluster began, or 0 if it began in the older format 1. A restore uses it to notice that two clusters were archived at the same time. Every header repeats it, because the first segments are pruned eventually.
+    /// The time at which archiving of this cluster began, or 0 if it began in the older format 1. A
+    /// restore uses it to notice that two clusters were archived at the same time. Every header
+    /// repeats it, because the first segments are pruned eventually.
     #[prost(uint64, tag = "9")]
     pub(super) begin_ms: u64,
 }
@@ -181,7 +191,8 @@ pub struct SegmentContent {
     /// when the archiver looked it up.
     #[prost(btree_map = "int64, uint64", tag = "2")]
     pub leases: BTreeMap<i64, u64>,
-    /// The archiver's timed reads of the cluster's revision, with which a restore maps a time to a revision. None of them is beyond the segment's last revision.
+    /// The archiver's timed reads of the cluster's revision, with which a restore maps a time to a
+    /// revision. None of them is beyond the segment's last revision.
     #[prost(message, repeated, tag = "3")]
     pub probes: Vec<RevisionProbe>,
 }
@@ -193,7 +204,9 @@ pub struct ArchivedRevision {
     /// showed it earlier, this is the time of that response.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
-    /// True if the revision was committed before the archiver opened the watch that delivered it. The commit may then be much earlier than `time_ms`, so a restore to a time must not take that as the time of the write.
+    /// True if the revision was committed before the archiver opened the watch that delivered it.
+    /// The commit may then be much earlier than `time_ms`, so a restore to a time must not take
+    /// that as the time of the write.
     #[prost(bool, tag = "2")]
     pub is_late: bool,
     /// The encoded events, as in [`EncodedEvents`].
@@ -263,7 +276,8 @@ pub enum SegmentDecodeError {
 }
 
 impl ArchiveSegmentHeader {
-    /// Returns true if the segment was written in the older archive format, in which `uptime_ms` is always 0.
+    /// Returns true if the segment was written in the older archive format, in which `uptime_ms` is
+    /// always 0.
     pub(super) fn is_format_1(&self) -> bool {
         self.uptime_ms == 0
     }
@@ -306,7 +320,8 @@ impl ArchiveSegmentHeader {
 /// A segment of the log. Its content stays compressed until it is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchiveSegment {
-    /// The segment's revisions, times and other metadata, which can be read without decompressing the content.
+    /// The segment's revisions, times and other metadata, which can be read without decompressing
+    /// the content.
     pub header: ArchiveSegmentHeader,
     deflated: Bytes,
 }

@@ -33,7 +33,8 @@ use super::segment::{
 pub(super) const PROBE_INTERVAL_MS: u64 = 30_000;
 /// The size in memory at which a segment is closed. A single revision may exceed it.
 const FULL_SEGMENT_BYTES: usize = 4 << 20;
-/// The estimated memory of one revision or one recorded read in the open segment, apart from the events. It counts toward `FULL_SEGMENT_BYTES`.
+/// The estimated memory of one revision or one recorded read in the open segment, apart from the
+/// events. It counts toward `FULL_SEGMENT_BYTES`.
 const ITEM_OVERHEAD_BYTES: usize = 96;
 /// The timeout for a resumed watch to resend the last archived revision. That revision never
 /// arrives if a compaction has removed its events.
@@ -41,7 +42,9 @@ const COMPARE_TIMEOUT_MS: u64 = 5000;
 /// The maximum time for which a segment with a change stays open. It waits for a later read of the
 /// source's revision, which proves up to which time the log is complete.
 const PROBE_WAIT_MS: u64 = 500;
-/// The maximum length of `early_probes` and of `unconfirmed_probes`. Both queue the regular reads of the cluster's revision, and would grow without bound while the watch or the bucket is stalled.
+/// The maximum length of `early_probes` and of `unconfirmed_probes`. Both queue the regular reads
+/// of the cluster's revision, and would grow without bound while the watch or the bucket is
+/// stalled.
 const MAX_PROBES: usize = 16 << 10;
 /// An upper bound for the revisions that any etcd commits in a millisecond.
 const MAX_REVISIONS_PER_MS: u64 = 100;
@@ -58,16 +61,19 @@ pub(super) const LOWER_REVISION: DivergenceReason = "has a lower revision than t
 pub struct SourceStatus {
     /// The cluster id in the response headers.
     pub cluster: u64,
-    /// True if each new or restored cluster gets a random id, as in mökv. An unchanged id then shows that the cluster was not replaced during a reconnect. A rebuilt etcd keeps its id.
+    /// True if each new or restored cluster gets a random id, as in mökv. An unchanged id then
+    /// shows that the cluster was not replaced during a reconnect. A rebuilt etcd keeps its id.
     pub has_random_id: bool,
     /// The current revision, from a linearizable read.
     pub revision: u64,
 }
 
-/// A read of the source cluster's revision whose result is not in the bucket yet. Once it is, all writes from before the read are archived, and the reported lag counts from the time of the read.
+/// A read of the source cluster's revision whose result is not in the bucket yet. Once it is, all
+/// writes from before the read are archived, and the reported lag counts from the time of the read.
 #[derive(Clone, Copy)]
 pub(super) struct UnconfirmedProbe {
-    /// The number of segments, counted from this builder's first, that must be in the bucket before the revision from this read is archived.
+    /// The number of segments, counted from this builder's first, that must be in the bucket before
+    /// the revision from this read is archived.
     pub(super) needed_segments: u64,
     /// The monotonic time at which the probe was sent.
     pub(super) sent_ms: u64,
@@ -76,37 +82,53 @@ pub(super) struct UnconfirmedProbe {
 /// States how a revision from the watch relates to those received before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RevisionOrder {
-    /// The watch has skipped nothing: the revision directly follows the last one, or repeats an earlier one.
+    /// The watch has skipped nothing: the revision directly follows the last one, or repeats an
+    /// earlier one.
     InOrder,
     /// The watch has skipped revisions, so this one was not added.
     AfterGap,
 }
 
-/// Groups the revisions from the archiver's watches into the segments of the log, together with timed reads of the cluster's revision. It also checks whether each new watch still shows the archived history.
+/// Groups the revisions from the archiver's watches into the segments of the log, together with
+/// timed reads of the cluster's revision. It also checks whether each new watch still shows the
+/// archived history.
 #[derive(Default)]
 pub(super) struct SegmentBuilder {
-    /// The header of the last finished segment, after which the next one starts. `None` while the log is empty.
+    /// The header of the last finished segment, after which the next one starts. `None` while the
+    /// log is empty.
     previous: Option<ArchiveSegmentHeader>,
     /// The last revision that was received or is already archived.
     pub(super) last_revision: u64,
     /// True if the source has compacted `last_revision`, so that no watch can resume there.
     is_compacted: bool,
-    /// True while the source cluster has yet to resend the last archived revision with the same events, and is rejected if it cannot. That is required if several histories in the archive have its cluster id, so that the id does not tell which one it continues.
+    /// True while the source cluster has yet to resend the last archived revision with the same
+    /// events, and is rejected if it cannot. That is required if several histories in the archive
+    /// have its cluster id, so that the id does not tell which one it continues.
     must_match_last_revision: bool,
     source: SourceStatus,
     /// The monotonic deadline for a new watch to resend the last archived revision. `None` while no
     /// comparison is pending.
     compare_until_ms: Option<u64>,
-    /// True once a watch was opened and did not contradict the archived history. Until then that history may belong to another cluster, so the archiver neither merges it nor shortens its retention.
+    /// True once a watch was opened and did not contradict the archived history. Until then that
+    /// history may belong to another cluster, so the archiver neither merges it nor shortens its
+    /// retention.
     pub(super) has_accepted_source: bool,
-    /// The number of times that a new watch could not be proven to have reached the same cluster as the log before it. Each segment carries this count in `ArchiveExtent::epoch` until it is appended. The appender marks the log where the count changes, so that a restore does not mix two histories unnoticed.
+    /// The number of times that a new watch could not be proven to have reached the same cluster as
+    /// the log before it. Each segment carries this count in `ArchiveExtent::epoch` until it is
+    /// appended. The appender marks the log where the count changes, so that a restore does not mix
+    /// two histories unnoticed.
     pub(super) lineage: u64,
 
-    /// The reads of the cluster's revision that are ahead of the watch, each with the monotonic time at which it was sent. A read is added to a segment only once the watch has delivered its revision.
+    /// The reads of the cluster's revision that are ahead of the watch, each with the monotonic
+    /// time at which it was sent. A read is added to a segment only once the watch has delivered
+    /// its revision.
     early_probes: VecDeque<(RevisionProbe, u64)>,
-    /// The monotonic time from which the next read of the cluster's revision is stored in a segment, even if there are no writes. That shows that the archive of an idle cluster is still up to date.
+    /// The monotonic time from which the next read of the cluster's revision is stored in a
+    /// segment, even if there are no writes. That shows that the archive of an idle cluster is
+    /// still up to date.
     pub(super) probe_due_ms: u64,
-    /// The reads of the cluster's revision whose results are not in the bucket yet, oldest first. The reported lag drops as each of them is stored.
+    /// The reads of the cluster's revision whose results are not in the bucket yet, oldest first.
+    /// The reported lag drops as each of them is stored.
     pub(super) unconfirmed_probes: VecDeque<UnconfirmedProbe>,
 
     /// The content of the segment that is being filled.
@@ -121,12 +143,14 @@ pub(super) struct SegmentBuilder {
     closed_count: u64,
 }
 
-/// States whether a newly opened watch is known to have reached the same cluster as the one in the archive's log.
+/// States whether a newly opened watch is known to have reached the same cluster as the one in the
+/// archive's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ComparisonOutcome {
     /// The cluster was not replaced, so a restore can replay the log across this reconnect.
     Proven,
-    /// The cluster may have been rebuilt or restored. The log continues, but is marked at this point, and a new full backup is taken.
+    /// The cluster may have been rebuilt or restored. The log continues, but is marked at this
+    /// point, and a new full backup is taken.
     Unproven,
 }
 
@@ -157,13 +181,17 @@ impl SegmentBuilder {
         self.compare_until_ms.is_some()
     }
 
-    /// Handles a newly opened watch. Fails if the cluster id or the revision shows that this is not the archived cluster. If the cluster has compacted revisions that are not archived yet, adds a segment that records them as missing.
+    /// Handles a newly opened watch. Fails if the cluster id or the revision shows that this is not
+    /// the archived cluster. If the cluster has compacted revisions that are not archived yet, adds
+    /// a segment that records them as missing.
     pub(super) fn on_watch_opened(
         &mut self,
         now: ClockReading,
         source: SourceStatus,
     ) -> Result<(), DivergenceReason> {
-        // Detect an etcd that was restored with a revision bump. It keeps its cluster id, and has compacted the last archived revision, so no events can be compared. The only sign is that its revision has risen faster than real writes could have raised it.
+        // Detect an etcd that was restored with a revision bump. It keeps its cluster id, and has
+        // compacted the last archived revision, so no events can be compared. The only sign is that
+        // its revision has risen faster than real writes could have raised it.
         let is_bumped = |previous: ArchiveSegmentHeader| {
             let unseen_ms =
                 now.wall_ms.abs_diff(previous.extent.complete_until_ms) + PROBE_INTERVAL_MS;
@@ -192,7 +220,9 @@ impl SegmentBuilder {
             return Ok(());
         }
 
-        // The watch cannot resend the last archived revision for comparison. Even so, no two histories can be mixed if the log is still empty, or ends at revision 1, where every store is empty.
+        // The watch cannot resend the last archived revision for comparison. Even so, no two
+        // histories can be mixed if the log is still empty, or ends at revision 1, where every
+        // store is empty.
         let is_proven = self.previous.is_none() || !has_hole && self.last_revision <= 1;
         let outcome =
             if is_proven { ComparisonOutcome::Proven } else { ComparisonOutcome::Unproven };
@@ -211,7 +241,9 @@ impl SegmentBuilder {
         Ok(())
     }
 
-    /// Accepts a new watch as continuing the log, and records whether the cluster may have been replaced at this reconnect. Fails if the cluster was required to resend the last archived revision, and has not.
+    /// Accepts a new watch as continuing the log, and records whether the cluster may have been
+    /// replaced at this reconnect. Fails if the cluster was required to resend the last archived
+    /// revision, and has not.
     fn end_comparison(&mut self, outcome: ComparisonOutcome) -> Result<(), DivergenceReason> {
         if self.must_match_last_revision {
             return Err("does not show the last archived revision");
@@ -266,7 +298,9 @@ impl SegmentBuilder {
                 self.open.leases.extend(used);
             }
 
-            // Record the earliest time at which the revision is known to have existed. If the watch lags, a read of the cluster's revision may have returned this revision or a later one before the events arrived.
+            // Record the earliest time at which the revision is known to have existed. If the watch
+            // lags, a read of the cluster's revision may have returned this revision or a later one
+            // before the events arrived.
             let received_ms =
                 self.early_probes.front().map_or(u64::MAX, |(probe, _)| probe.received_ms);
             let time_ms = arrival.wall_ms.min(received_ms);
@@ -305,13 +339,16 @@ impl SegmentBuilder {
         Ok(())
     }
 
-    /// Adds the queued reads of the cluster's revision to the open segment, as far as the watch has caught up with them. A stored read claims that the log has every earlier write, so it must not precede those writes. Also closes the segment if it is full.
+    /// Adds the queued reads of the cluster's revision to the open segment, as far as the watch has
+    /// caught up with them. A stored read claims that the log has every earlier write, so it must
+    /// not precede those writes. Also closes the segment if it is full.
     fn record_reached_probes(&mut self) {
         while !self.is_comparing()
             && let Some((probe, mono_ms)) =
                 self.early_probes.pop_front_if(|(probe, _)| probe.revision <= self.last_revision)
         {
-            // Of several consecutive reads that returned the same revision, store only the first and the last. The cluster had that revision in between too.
+            // Of several consecutive reads that returned the same revision, store only the first
+            // and the last. The cluster had that revision in between too.
             match &mut self.open.probes[..] {
                 [.., first, last]
                     if first.revision == probe.revision
@@ -326,14 +363,19 @@ impl SegmentBuilder {
                 }
             }
 
-            // Have the segment stored without waiting if this read of the revision covers one of its changes, because the read dates that change. Do the same if no read was stored for a long time, to show that the archive of an idle cluster is up to date.
+            // Have the segment stored without waiting if this read of the revision covers one of
+            // its changes, because the read dates that change. Do the same if no read was stored
+            // for a long time, to show that the archive of an idle cluster is up to date.
             let has_change = probe.revision + self.open.changes.len() as u64 > self.last_revision;
             if has_change || mono_ms >= self.probe_due_ms {
                 self.close_due_ms = Some(0);
                 self.probe_due_ms = mono_ms + PROBE_INTERVAL_MS;
             }
 
-            // This read of the revision may lower the reported lag only once all segments that it covers are in the bucket: the closed ones, and the open one if that is about to be closed. Queue it until then, in place of an older read that waits for the same segments.
+            // This read of the revision may lower the reported lag only once all segments that it
+            // covers are in the bucket: the closed ones, and the open one if that is about to be
+            // closed. Queue it until then, in place of an older read that waits for the same
+            // segments.
             let is_open_due = self.close_due_ms == Some(0);
             let needed = if is_open_due { self.closed_count + 1 } else { self.closed_count };
             let is_full = self.unconfirmed_probes.len() >= MAX_PROBES;

@@ -21,37 +21,55 @@ const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 /// [`ArchiverStart`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArchiverEndReason {
-    /// The archiver must start over from the end of the log in the bucket, for example because stored segments were lost or its disk queue is unreadable.
+    /// The archiver must start over from the end of the log in the bucket, for example because
+    /// stored segments were lost or its disk queue is unreadable.
     Reopen,
-    /// The watch cannot be resumed after this revision, typically because the cluster has compacted it. The next archiver records the missed revisions as a gap in the log, unless another archiver has stored them meanwhile.
+    /// The watch cannot be resumed after this revision, typically because the cluster has compacted
+    /// it. The next archiver records the missed revisions as a gap in the log, unless another
+    /// archiver has stored them meanwhile.
     Compacted(u64),
-    /// This log cannot be continued for the given reason, for example because the cluster was replaced. The next archiver writes to another timeline (a separate history within the archive).
+    /// This log cannot be continued for the given reason, for example because the cluster was
+    /// replaced. The next archiver writes to another timeline (a separate history within the
+    /// archive).
     LeaveTimeline(String),
 }
 
-/// The state that survives when `mokv archive run` replaces its archiver state machine with a new one, so that the new one does not run into the problem that ended the old one.
+/// The state that survives when `mokv archive run` replaces its archiver state machine with a new
+/// one, so that the new one does not run into the problem that ended the old one.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiverCarryOver {
-    /// The numbers of the archived histories (timelines) that an earlier archiver could not continue, for example because the cluster contradicted them. They are skipped when the next archiver chooses where to write.
+    /// The numbers of the archived histories (timelines) that an earlier archiver could not
+    /// continue, for example because the cluster contradicted them. They are skipped when the next
+    /// archiver chooses where to write.
     pub(super) rejected_timelines: BTreeSet<u32>,
-    /// The number of an archived history (timeline), and the revision after which its watch could not be resumed. If that log still ends there, the next archiver records a gap and watches from the cluster's current revision.
+    /// The number of an archived history (timeline), and the revision after which its watch could
+    /// not be resumed. If that log still ends there, the next archiver records a gap and watches
+    /// from the cluster's current revision.
     pub(super) compacted: Option<(u32, u64)>,
     /// The clock that advances only while an archiver runs.
     pub(super) uptime: UptimeClock,
 }
 
-/// The information that a new archiver needs from the archive: which cluster's history it continues, or that it begins a new one, and where that log ends.
+/// The information that a new archiver needs from the archive: which cluster's history it
+/// continues, or that it begins a new one, and where that log ends.
 pub struct ArchiverStart {
     /// The timeline (one cluster's history in the archive) to which the archiver writes.
     pub timeline: ArchiveTimeline,
-    /// The error for a corrupt object at the end of the archive's newest log, to show to the operator. Objects are never overwritten, so the archiver cannot continue that log, and writes to another.
+    /// The error for a corrupt object at the end of the archive's newest log, to show to the
+    /// operator. Objects are never overwritten, so the archiver cannot continue that log, and
+    /// writes to another.
     pub corruption: Option<ArchiveError>,
     pub(super) carried: ArchiverCarryOver,
-    /// The end of the log to continue and its newest backup, as listed in the bucket. It is empty if a new log begins.
+    /// The end of the log to continue and its newest backup, as listed in the bucket. It is empty
+    /// if a new log begins.
     pub(super) checked: TimelineCheck,
-    /// True if a newer history in the archive has the same cluster id as the chosen one, as after a rebuild of etcd. The id then does not show which of them the cluster continues, so the cluster must prove it by resending the last archived revision with the same events.
+    /// True if a newer history in the archive has the same cluster id as the chosen one, as after a
+    /// rebuild of etcd. The id then does not show which of them the cluster continues, so the
+    /// cluster must prove it by resending the last archived revision with the same events.
     pub(super) must_match_last_revision: bool,
-    /// The greatest total running time of archivers that is stored in the archive. The new archiver continues this clock, on which objects must also age before they expire, so that a wrong date deletes nothing.
+    /// The greatest total running time of archivers that is stored in the archive. The new archiver
+    /// continues this clock, on which objects must also age before they expire, so that a wrong
+    /// date deletes nothing.
     pub(super) uptime_ms: Option<u64>,
     /// The retention that a new timeline gets if `--retention` is not set: the longest in the
     /// archive.
@@ -59,7 +77,8 @@ pub struct ArchiverStart {
 }
 
 impl ArchiverStart {
-    /// Lists the end of each cluster's history in the archive, and chooses the newest one that can be continued. If there is none, the archiver begins a new one.
+    /// Lists the end of each cluster's history in the archive, and chooses the newest one that can
+    /// be continued. If there is none, the archiver begins a new one.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.

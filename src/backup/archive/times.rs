@@ -23,15 +23,21 @@ use super::layout::{ArchiveError, BaseBackup, LogObject};
 use super::restore_point::{RestoreWarning, UnrestorablePoint, UnrestorableReason};
 use super::segment::{ArchiveExtent, ArchiveSegment};
 
-/// The uncertainty that is tolerated in archived times. A restore to a time does not warn about an inexact revision if the archiver's reads of the revision before and after that time are at most this far apart.
+/// The uncertainty that is tolerated in archived times. A restore to a time does not warn about an
+/// inexact revision if the archiver's reads of the revision before and after that time are at most
+/// this far apart.
 pub const TOLERANCE_MS: u64 = 2000;
-/// The window around a requested restore time in which records of the cluster's revision are considered. It is limited so that records from a period with a wrong clock do not affect other periods. A running archiver stores at least two records in this time.
+/// The window around a requested restore time in which records of the cluster's revision are
+/// considered. It is limited so that records from a period with a wrong clock do not affect other
+/// periods. A running archiver stores at least two records in this time.
 const NEAR_MS: u64 = 60_000;
 
 /// An observation of the source's revision at some time. For a part of the log that was not read
 /// yet, it holds the bounds of all observations in that part.
 struct TimeEvidence {
-    /// The lowest and the highest revision that the cluster can have had between `from_ms` and `to_ms`. They are equal for a single observation, and a range for a part of the log that was not read yet.
+    /// The lowest and the highest revision that the cluster can have had between `from_ms` and
+    /// `to_ms`. They are equal for a single observation, and a range for a part of the log that was
+    /// not read yet.
     revisions: (u64, u64),
     epoch: u64,
     from_ms: u64,
@@ -67,7 +73,9 @@ impl TimeEvidence {
         }
     }
 
-    /// Returns the highest revision, and the number of the part of the log (the epoch) that recorded it. Both are needed to identify a state, because the cluster may have been replaced between two epochs.
+    /// Returns the highest revision, and the number of the part of the log (the epoch) that
+    /// recorded it. Both are needed to identify a state, because the cluster may have been replaced
+    /// between two epochs.
     fn state(&self) -> (u64, u64) {
         (self.revisions.1, self.epoch)
     }
@@ -82,7 +90,9 @@ struct TimeSearch<'a> {
     loss: Option<(u64, ArchiveError)>,
 }
 
-/// Returns the revision that the archived cluster had at `time_ms`, the number of the part of the log (the epoch) that recorded it, and a warning if the cluster may already have had a later revision.
+/// Returns the revision that the archived cluster had at `time_ms`, the number of the part of the
+/// log (the epoch) that recorded it, and a warning if the cluster may already have had a later
+/// revision.
 pub(super) fn find(
     catalog: &TimelineCatalog,
     time_ms: u64,
@@ -101,7 +111,9 @@ pub(super) fn find(
     let mut search = TimeSearch { catalog, time_ms, now_ms, evidence, loss: None };
     search.bisect()?;
 
-    // The search starts with only the ranges of revisions and times of the log's objects. Download and decode an object only if it could decide the result, and repeat until the result rests on exact records alone.
+    // The search starts with only the ranges of revisions and times of the log's objects. Download
+    // and decode an object only if it could decide the result, and repeat until the result rests on
+    // exact records alone.
     let [nearest, reached, conflict, before, after] = loop {
         let decisive = search.decisive_evidence();
         let is_unread = |index: &usize| {
@@ -119,7 +131,10 @@ pub(super) fn find(
         search.read(unread.kind)?;
     };
 
-    // The result is exact if the archiver's first read of the revision after the requested time returned the same revision. The last record before that time must also be no older than the retention. Otherwise the clock may have been behind, and pruning may have deleted the segments that would show it.
+    // The result is exact if the archiver's first read of the revision after the requested time
+    // returned the same revision. The last record before that time must also be no older than the
+    // retention. Otherwise the clock may have been behind, and pruning may have deleted the
+    // segments that would show it.
     let retention_ms = catalog.tip.and_then(|tip| tip.retention_ms).unwrap_or(u64::MAX);
     let is_exact = reached
         .zip(after)
@@ -144,7 +159,10 @@ pub(super) fn find(
     Ok((revision, epoch, (!is_exact).then_some(warning)))
 }
 
-/// Returns true if the backup `base` must be ignored in the search for the revision at `time_ms`, because it may be from a replaced cluster. That is so if no log continues it, while the log of another backup passes through its revision and beyond `time_ms`. This happens if the first segment after a reconnect was lost, and a second archiver continued the log from before it.
+/// Returns true if the backup `base` must be ignored in the search for the revision at `time_ms`,
+/// because it may be from a replaced cluster. That is so if no log continues it, while the log of
+/// another backup passes through its revision and beyond `time_ms`. This happens if the first
+/// segment after a reconnect was lost, and a second archiver continued the log from before it.
 fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bool {
     let passes = |RestorableSpan { first, last, .. }: &RestorableSpan| {
         (first.revision..=last.revision).contains(&base.revision)
@@ -156,7 +174,9 @@ fn is_bypassed(catalog: &TimelineCatalog, base: &BaseBackup, time_ms: u64) -> bo
 }
 
 impl TimeSearch<'_> {
-    /// Finds and reads the segments around the requested time in a log of the older archive format. Such a log has too many segments to read them all, and their names have no times. So this does a binary search, which assumes that the times rise.
+    /// Finds and reads the segments around the requested time in a log of the older archive format.
+    /// Such a log has too many segments to read them all, and their names have no times. So this
+    /// does a binary search, which assumes that the times rise.
     fn bisect(&mut self) -> Result<(), UnrestorablePoint> {
         let objects = &self.catalog.objects;
         let mut unknown =
@@ -174,7 +194,8 @@ impl TimeSearch<'_> {
         Ok(())
     }
 
-    /// Returns the indexes of the records that determine the cluster's revision at the requested time, in this order:
+    /// Returns the indexes of the records that determine the cluster's revision at the requested
+    /// time, in this order:
     ///
     /// 1. the latest record from before that time;
     /// 2. the record with the highest revision that was reached by then;
@@ -182,7 +203,8 @@ impl TimeSearch<'_> {
     /// 4. the archiver's last read of the revision before that time;
     /// 5. its first read after that time.
     ///
-    /// An index may refer to an unread part of the log that could contain such a record. The caller then reads that part and asks again.
+    /// An index may refer to an unread part of the log that could contain such a record. The caller
+    /// then reads that part and asks again.
     fn decisive_evidence(&self) -> [Option<usize>; 5] {
         let time_ms = self.time_ms;
         let all = self.evidence.iter().zip(0..);
@@ -221,7 +243,9 @@ impl TimeSearch<'_> {
         [Some(nearest), last, conflict, before, after].map(|chosen| Some(chosen?.1))
     }
 
-    /// Replaces an unread part of the log by its details. Downloading an object gives the ranges of revisions and times of its segments, and decoding a segment gives the exact time of each revision.
+    /// Replaces an unread part of the log by its details. Downloading an object gives the ranges of
+    /// revisions and times of its segments, and decoding a segment gives the exact time of each
+    /// revision.
     fn read(&mut self, unread: EvidenceKind) -> Result<(), UnrestorablePoint> {
         let TimelineCatalog { timeline, objects, .. } = self.catalog;
         let (extent, read) = match unread {
@@ -233,7 +257,9 @@ impl TimeSearch<'_> {
                     )
                 };
                 let add = |all: Vec<ArchiveSegment>| {
-                    // In the older archive format, the listing does not read every segment, and assumes that each ends where the next one starts. If this one turns out to end earlier, an object after it is missing.
+                    // In the older archive format, the listing does not read every segment, and
+                    // assumes that each ends where the next one starts. If this one turns out to
+                    // end earlier, an object after it is missing.
                     let end = all[all.len() - 1].header.extent.end.revision;
                     if end < objects[index].extent.end.revision {
                         self.loss.get_or_insert_with(|| (end, timeline.missing_error(end)));
@@ -268,7 +294,9 @@ impl TimeSearch<'_> {
 
         let mut next = extent.start.revision;
         for together in content.changes.chunk_by(|one, other| one.time_ms == other.time_ms) {
-            // The older archive format stores no reads of the cluster's revision, so nothing else shows until when the previous revision was current. If the watch delivered this change live, assume that it was written when it arrived.
+            // The older archive format stores no reads of the cluster's revision, so nothing else
+            // shows until when the previous revision was current. If the watch delivered this
+            // change live, assume that it was written when it arrived.
             if segment.header.is_format_1() && !together[0].is_late {
                 add(EvidenceKind::NotPassed, next - 1, together[0].time_ms);
             }

@@ -85,11 +85,15 @@ impl SortedRun {
 /// bounded steps. A first pass computes its size, and a second pass writes it.
 pub(crate) struct EtcdEncoder {
     runs: Vec<SortedRun>,
-    /// The heap that merges the sorted batches in `runs` into the revision order that etcd needs. It has the next version of each batch, as its revision, the batch's index and its index in the batch.
+    /// The heap that merges the sorted batches in `runs` into the revision order that etcd needs.
+    /// It has the next version of each batch, as its revision, the batch's index and its index in
+    /// the batch.
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
     /// The revision of the last version that was written, and its sub-revision.
     last_key: (Revision, u64),
-    /// The store's revision, if a restore may have raised the store to it without a write. etcd takes its revision from its last record, so the encoder adds an empty record at this revision unless a key has it.
+    /// The store's revision, if a restore may have raised the store to it without a write. etcd
+    /// takes its revision from its last record, so the encoder adds an empty record at this
+    /// revision unless a key has it.
     bumped_to: Option<Revision>,
     /// The records that this pass has yet to visit, and those for the next pass.
     records: [SmallBucketRecords; 2],
@@ -267,7 +271,8 @@ impl EtcdEncoder {
         Some(0)
     }
 
-    /// Passes the next record of a bbolt bucket other than `key`, such as a lease or a user, to the writer. Returns the size of its value, or `None` at the end of the bucket.
+    /// Passes the next record of a bbolt bucket other than `key`, such as a lease or a user, to the
+    /// writer. Returns the size of its value, or `None` at the end of the bucket.
     fn visit_record(&mut self, bucket: &str) -> Option<usize> {
         let [this_pass, next_pass] = &mut self.records;
         let (key, value) =
@@ -282,7 +287,9 @@ impl EtcdEncoder {
         Some(len_bytes)
     }
 
-    /// Puts the version at `position` of the sorted batch `run` on the heap that merges all batches by revision. If the batch is exhausted, frees it, unless this pass only computes the file's size and the batch is needed again.
+    /// Puts the version at `position` of the sorted batch `run` on the heap that merges all batches
+    /// by revision. If the batch is exhausted, frees it, unless this pass only computes the file's
+    /// size and the batch is needed again.
     fn advance(&mut self, run: usize, position: usize) {
         match self.runs[run].revision(position) {
             Some(revision) => self.heads.push(Reverse((revision, run, position))),

@@ -23,7 +23,8 @@ use super::reader::bucket;
 use crate::backup::error::BackupError;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 
-/// The member id under which `mokv migrate freeze` raises etcd's CORRUPT alarm, to block all writes during a migration. It is "mokvmove" in ASCII, and belongs to no real member.
+/// The member id under which `mokv migrate freeze` raises etcd's CORRUPT alarm, to block all writes
+/// during a migration. It is "mokvmove" in ASCII, and belongs to no real member.
 pub const FREEZE_MEMBER_ID: u64 = u64::from_be_bytes(*b"mokvmove");
 /// The maximum total size of the records in the bucket `members`, `alarm` or `meta`.
 const MAX_BUCKET_BYTES: usize = 1 << 20;

@@ -43,11 +43,16 @@ pub struct EtcdLog {
     state: EtcdHardState,
     /// The index of the last snapshot.
     snapshot_index: u64,
-    /// The index of the first entry after `applied_index` that clears the alarm with which `mokv migrate freeze` blocks etcd's writes. If it is set, the database may lack acknowledged writes. It is reset if the alarm was raised again and committed with no write in between.
+    /// The index of the first entry after `applied_index` that clears the alarm with which
+    /// `mokv migrate freeze` blocks etcd's writes. If it is set, the database may lack acknowledged
+    /// writes. It is reset if the alarm was raised again and committed with no write in between.
     cleared_at: Option<u64>,
-    /// The index of the entry that raised the write-blocking alarm of `mokv migrate freeze` again, if no write was logged since `cleared_at`. Once this entry is committed, that clearing is harmless.
+    /// The index of the entry that raised the write-blocking alarm of `mokv migrate freeze` again,
+    /// if no write was logged since `cleared_at`. Once this entry is committed, that clearing is
+    /// harmless.
     raised_again_at: Option<u64>,
-    /// True if a write was logged while the alarm of `mokv migrate freeze` was cleared. The database may lack that write, so raising the alarm again does not make it complete.
+    /// True if a write was logged while the alarm of `mokv migrate freeze` was cleared. The
+    /// database may lack that write, so raising the alarm again does not make it complete.
     has_writes: bool,
     is_torn: bool,
     is_corrupt: bool,
@@ -113,7 +118,8 @@ impl EtcdLog {
         EtcdLog { applied_index, ..EtcdLog::default() }
     }
 
-    /// Reads the next file of etcd's write-ahead log, and updates this summary. The files must be passed in order.
+    /// Reads the next file of etcd's write-ahead log, and updates this summary. The files must be
+    /// passed in order.
     ///
     /// # Errors
     /// When the file cannot be read. Corruption is not an error, but
@@ -164,7 +170,9 @@ impl EtcdLog {
         self.state.term == 1 && self.snapshot_index > 0 && !self.is_corrupt && !self.is_torn
     }
 
-    /// Returns true if the log does not clear the alarm with which `mokv migrate freeze` blocked etcd's writes, and is intact. The member's database then has all writes of this log, so mökv can start from the database alone.
+    /// Returns true if the log does not clear the alarm with which `mokv migrate freeze` blocked
+    /// etcd's writes, and is intact. The member's database then has all writes of this log, so mökv
+    /// can start from the database alone.
     #[must_use]
     pub fn keeps_freeze(&self) -> bool {
         // If the log has a snapshot beyond the database, that snapshot from the leader may be about
@@ -182,14 +190,19 @@ impl EtcdLog {
             _ => {}
         }
 
-        // `mokv migrate freeze` blocks writes with an alarm, and an entry that clears it normally means that the database may lack writes. But etcd 3.4 stores its consistent index only together with a write, so the entries after that index may include the end of an earlier freeze. That is harmless once the alarm is raised again and committed with no write in between.
+        // `mokv migrate freeze` blocks writes with an alarm, and an entry that clears it normally
+        // means that the database may lack writes. But etcd 3.4 stores its consistent index only
+        // together with a write, so the entries after that index may include the end of an earlier
+        // freeze. That is harmless once the alarm is raised again and committed with no write in
+        // between.
         if self.raised_again_at.take_if(|index| *index <= self.state.commit).is_some() {
             self.cleared_at = None;
         }
         Ok(())
     }
 
-    /// Tracks how a log entry affects the alarm with which `mokv migrate freeze` blocks etcd's writes. The entry may clear the alarm, raise it again, or be a write while it is cleared.
+    /// Tracks how a log entry affects the alarm with which `mokv migrate freeze` blocks etcd's
+    /// writes. The entry may clear the alarm, raise it again, or be a write while it is cleared.
     fn append(&mut self, EtcdLogEntry { kind, index, data }: EtcdLogEntry) {
         // An entry overwrites all entries from its index on, so forget what those did.
         self.raised_again_at.take_if(|raised_at| *raised_at >= index);

@@ -69,7 +69,9 @@ impl EtcdCompaction {
     }
 }
 
-/// Reads an etcd database as the sequence of parts that mökv's own snapshots have: a header, users, leases, key versions and a footer. The header has no revisions, because the restore decides later how much history to keep.
+/// Reads an etcd database as the sequence of parts that mökv's own snapshots have: a header, users,
+/// leases, key versions and a footer. The header has no revisions, because the restore decides
+/// later how much history to keep.
 pub(crate) struct EtcdSnapshotReader<R> {
     bolt: BoltReader<R>,
     bytes: u64,

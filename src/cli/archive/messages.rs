@@ -258,12 +258,15 @@ pub(crate) fn pruned(pruned: &PruneOutcome, mode: PruneMode) -> String {
     )
 }
 
-/// Returns the `mokv archive prune` command to suggest for deleting the whole history of a cluster that is no longer archived.
+/// Returns the `mokv archive prune` command to suggest for deleting the whole history of a cluster
+/// that is no longer archived.
 pub(crate) fn delete_command(archive: &ArchiveLocation, timeline: u32) -> SuggestedCommand {
     archive.advice("archive prune").number("timeline", timeline)
 }
 
-/// Returns the warning about a cluster that has not been archived for longer than its retention. Its history is never deleted automatically, because it may be the only backup, so the warning names the command that deletes it.
+/// Returns the warning about a cluster that has not been archived for longer than its retention.
+/// Its history is never deleted automatically, because it may be the only backup, so the warning
+/// names the command that deletes it.
 pub(crate) fn expired_timeline(
     archive: &ArchiveLocation,
     expired_timeline: &ExpiredTimeline,

@@ -29,7 +29,9 @@ pub(super) struct ArchiverMetrics {
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
-    /// The histories of clusters that have not been archived for longer than their retention, as of the last pruning. They take up space until the operator deletes them, so each scrape exports their sizes in `expired_bytes`.
+    /// The histories of clusters that have not been archived for longer than their retention, as of
+    /// the last pruning. They take up space until the operator deletes them, so each scrape exports
+    /// their sizes in `expired_bytes`.
     expired: Mutex<Vec<ExpiredTimeline>>,
     expired_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
@@ -109,7 +111,8 @@ impl ArchiverMetrics {
         metrics
     }
 
-    /// Locks the list of archived histories that are older than their retention. They are never deleted automatically, so their sizes are exported to remind the operator.
+    /// Locks the list of archived histories that are older than their retention. They are never
+    /// deleted automatically, so their sizes are exported to remind the operator.
     pub(super) fn expired(&self) -> MutexGuard<'_, Vec<ExpiredTimeline>> {
         self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }

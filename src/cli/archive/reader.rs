@@ -80,7 +80,8 @@ impl ArchiveHandle {
         let archive = ArchiveHandle::connect(location, BucketPurpose::Archive)?;
         archive.has_marker()?;
 
-        // Test conditional writes by creating the object that marks the location as an archive twice. If the second attempt succeeds too, the server ignores the condition.
+        // Test conditional writes by creating the object that marks the location as an archive
+        // twice. If the second attempt succeeds too, the server ignores the condition.
         let create = || archive.bucket.create(MARKER, marker());
         if create().and_then(|_| create()).map_err(|error| archive.failed(error))? {
             let why = "the server ignores If-None-Match, so archivers could overwrite each other; \
@@ -199,7 +200,9 @@ impl ArchiveHandle {
         }
     }
 
-    /// Lists the backups and the log of every archived cluster, or only of the one with the number `timeline`. `since` is the earliest revision or time that the caller wants to restore, and objects that only earlier ones need may be left out.
+    /// Lists the backups and the log of every archived cluster, or only of the one with the number
+    /// `timeline`. `since` is the earliest revision or time that the caller wants to restore, and
+    /// objects that only earlier ones need may be left out.
     pub(crate) fn list(
         &self,
         timeline: Option<u32>,
@@ -211,9 +214,12 @@ impl ArchiveHandle {
         Ok(ArchiveListing { archive: self, reader: reader.map_err(|error| self.failed(error))? })
     }
 
-    /// Lists the objects that are needed to read the state at the revision or time `at`, or the latest state. `trusts_reconnects` is the value of `--cross-seams`.
+    /// Lists the objects that are needed to read the state at the revision or time `at`, or the
+    /// latest state. `trusts_reconnects` is the value of `--cross-seams`.
     ///
-    /// `timeline` selects one cluster's history. Without it, reading from the result fails if the default history began below the last revision of an earlier one, because its cluster may have lost its data.
+    /// `timeline` selects one cluster's history. Without it, reading from the result fails if the
+    /// default history began below the last revision of an earlier one, because its cluster may
+    /// have lost its data.
     pub(crate) fn list_for_state(
         &self,
         timeline: Option<u32>,
@@ -255,7 +261,9 @@ pub(crate) struct ArchiveListing<'a> {
 }
 
 impl ArchiveListing<'_> {
-    /// Returns the history of the cluster that was being archived at `at` if that is a time, and otherwise the newest one. If the archive has several, prints its number to stderr, so that the user can choose another with `--timeline`.
+    /// Returns the history of the cluster that was being archived at `at` if that is a time, and
+    /// otherwise the newest one. If the archive has several, prints its number to stderr, so that
+    /// the user can choose another with `--timeline`.
     pub(crate) fn choose(&self, at: Option<RestorePoint>) -> Result<&TimelineCatalog, CliError> {
         let empty = || self.archive.failed("the archive is empty");
         let catalog = self.reader.choose(at).ok_or_else(empty)?;
@@ -281,7 +289,9 @@ impl ArchiveListing<'_> {
         Ok(point)
     }
 
-    /// Resolves a revision or time for a restore, and prints the result to stderr. Unlike [`locate`](Self::locate), it rejects a revision that the archive's log does not cover, even if a later backup still has it in its history.
+    /// Resolves a revision or time for a restore, and prints the result to stderr. Unlike
+    /// [`locate`](Self::locate), it rejects a revision that the archive's log does not cover, even
+    /// if a later backup still has it in its history.
     pub(crate) fn locate_exactly(
         &self,
         at: Option<RestorePoint>,
@@ -291,7 +301,9 @@ impl ArchiveListing<'_> {
         Ok(point)
     }
 
-    /// Resolves a revision that the archiver missed, by using the next full backup if that has not compacted the revision yet. Missed revisions are common after a restore, when clients write before the archiver is running again.
+    /// Resolves a revision that the archiver missed, by using the next full backup if that has not
+    /// compacted the revision yet. Missed revisions are common after a restore, when clients write
+    /// before the archiver is running again.
     fn in_next_base(
         &self,
         at: Option<RestorePoint>,

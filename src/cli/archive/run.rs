@@ -42,7 +42,8 @@ use crate::cli::process::signals::SignalReceiver;
 use crate::cli::quoting::quote;
 use crate::duration;
 
-/// The maximum interval between two polls of the archiver state machine. It has no timers of its own, so it must be polled for its deadlines to take effect while no event arrives.
+/// The maximum interval between two polls of the archiver state machine. It has no timers of its
+/// own, so it must be polled for its deadlines to take effect while no event arrives.
 const TICK: Duration = Duration::from_millis(50);
 /// The pause before the end of the log is read again after a failure.
 const START_PAUSE: Duration = Duration::from_secs(1);
@@ -127,9 +128,12 @@ struct ArchiverDriver<'a> {
     /// Set after a signal: its monotonic time, and the deadline for archiving the last writes.
     stop: Option<(u64, Instant)>,
     has_reached_source: bool,
-    /// True once the archive has caught up with the source cluster for the first time. Before that, an unreadable archive or a rejected login ends the command, because the options are probably wrong. Afterwards they are retried.
+    /// True once the archive has caught up with the source cluster for the first time. Before that,
+    /// an unreadable archive or a rejected login ends the command, because the options are probably
+    /// wrong. Afterwards they are retried.
     was_current: bool,
-    /// The numbers of the archived histories (timelines) that store no retention, and so are never pruned. The operator was warned about these, and is not warned again.
+    /// The numbers of the archived histories (timelines) that store no retention, and so are never
+    /// pruned. The operator was warned about these, and is not warned again.
     warned_unpruned: BTreeSet<u32>,
     /// The time of the last warning about a key beyond mökv's limits.
     oversized_warned_at: Option<Instant>,
@@ -426,7 +430,9 @@ impl ArchiverDriver<'_> {
         Ok(())
     }
 
-    /// Logs what a pruning has deleted. Also warns once about each cluster's history that has no retention, because it is never pruned. `own` is the number of the history that this archiver writes, to which `--retention` applies.
+    /// Logs what a pruning has deleted. Also warns once about each cluster's history that has no
+    /// retention, because it is never pruned. `own` is the number of the history that this archiver
+    /// writes, to which `--retention` applies.
     fn report_pruned(&mut self, all: &[PruneOutcome], own: u32) {
         let flag = |timeline| if timeline == own { self.args.retention.flatten() } else { None };
         let lacking =
@@ -440,9 +446,11 @@ impl ArchiverDriver<'_> {
         }
     }
 
-    /// Warns once about each cluster that has not been archived for longer than its retention. Its history may be the only backup, so it takes up space until the operator deletes it.
+    /// Warns once about each cluster that has not been archived for longer than its retention. Its
+    /// history may be the only backup, so it takes up space until the operator deletes it.
     fn report_expired(&self, all: &[PruneOutcome], own: u32) {
-        // Skip the history that this archiver writes. After a long downtime it looks abandoned too, until the archiver has appended to it.
+        // Skip the history that this archiver writes. After a long downtime it looks abandoned too,
+        // until the archiver has appended to it.
         let others = all.iter().filter(|pruned| pruned.timeline != own);
         let expired_timelines = Vec::from_iter(others.filter_map(|pruned| pruned.expired_timeline));
         let reported = std::mem::replace(&mut *self.metrics.expired(), expired_timelines.clone());

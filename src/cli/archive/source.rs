@@ -65,7 +65,8 @@ pub(super) struct ReceivedRevision {
     _memory: OwnedSemaphorePermit,
 }
 
-/// A message from the task that watches the archived cluster to the main loop of `mokv archive run`, which passes it on to the archiver state machine.
+/// A message from the task that watches the archived cluster to the main loop of
+/// `mokv archive run`, which passes it on to the archiver state machine.
 pub(super) enum ArchiverEvent {
     Opened(FeedSource, SourceStatus),
     /// A batch of revisions, and the TTLs of the leases that they use.

@@ -23,7 +23,8 @@ pub(super) struct FileSpool {
     file: File,
     ranges: VecDeque<Range<u64>>,
     max_bytes: u64,
-    /// True if the operator was warned that a segment could not be written to the file. This suppresses further warnings until the queue has been emptied.
+    /// True if the operator was warned that a segment could not be written to the file. This
+    /// suppresses further warnings until the queue has been emptied.
     is_reported: bool,
 }
 

@@ -33,9 +33,14 @@ const MAX_BATCHES: usize = 16;
 /// on the slowest link, and the maximum on the fastest.
 const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 512 << 10;
-/// The round-trip time below which a server counts as nearby. A longer round trip needs more data in flight to keep the link busy. So each whole multiple of this time allows another [`MAX_BATCHES`] write batches and another [`MAX_WINDOW_BYTES`]. The extra batches are in transit, so they do not lengthen the queue at the server.
+/// The round-trip time below which a server counts as nearby. A longer round trip needs more data
+/// in flight to keep the link busy. So each whole multiple of this time allows another
+/// [`MAX_BATCHES`] write batches and another [`MAX_WINDOW_BYTES`]. The extra batches are in
+/// transit, so they do not lengthen the queue at the server.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// The limits on the write batches and bytes in flight grow with the round-trip time to the server, by at most this factor. Each batch in flight takes an HTTP/2 stream, and this cap keeps their number below the roughly 100 streams that proxies allow.
+/// The limits on the write batches and bytes in flight grow with the round-trip time to the server,
+/// by at most this factor. Each batch in flight takes an HTTP/2 stream, and this cap keeps their
+/// number below the roughly 100 streams that proxies allow.
 const MAX_DISTANCE_FACTOR: usize = 5;
 /// The bounds of the adaptive limit on small calls in flight. Proxies allow about 100 streams per
 /// connection, and a member allows 1,024.
@@ -48,7 +53,8 @@ pub(in crate::cli) trait BatchedWrite {
     fn bytes(&self) -> usize;
 }
 
-/// The reason why a batch of puts and deletes failed, which decides whether it is split and retried.
+/// The reason why a batch of puts and deletes failed, which decides whether it is split and
+/// retried.
 pub(in crate::cli) enum BatchError {
     /// The batch exceeds the servers' limits, which may be lower than the defaults. Smaller batches
     /// may succeed.
@@ -177,7 +183,9 @@ pub(in crate::cli) struct BatchStopwatch {
 }
 
 impl BatchStopwatch {
-    /// Records that one request of the batch has completed, and starts timing the next. Call it after each request, because the longest one shows how close the batch came to the per-request timeout.
+    /// Records that one request of the batch has completed, and starts timing the next. Call it
+    /// after each request, because the longest one shows how close the batch came to the
+    /// per-request timeout.
     pub(in crate::cli) fn lap(&mut self) {
         self.longest_lap = self.longest_lap.max(self.lap_began.elapsed());
         self.lap_began = Instant::now();
@@ -190,7 +198,10 @@ struct BatchWindow {
     limit: AdaptiveLimit,
     /// The timeout of each request.
     timeout: Duration,
-    /// If only one batch is in flight and it has at most this many bytes, a second batch may be sent although `limit` is reached. The second batch uses the link while the first waits for a response. It is 0 until a batch has completed, and while requests are too slow to share the link.
+    /// If only one batch is in flight and it has at most this many bytes, a second batch may be
+    /// sent although `limit` is reached. The second batch uses the link while the first waits for a
+    /// response. It is 0 until a batch has completed, and while requests are too slow to share the
+    /// link.
     pairable_bytes: usize,
     /// The number of batches in flight.
     batch_count: usize,
@@ -205,9 +216,11 @@ struct AdmittedBatch<W> {
     writes: Vec<W>,
     bytes: usize,
     stopwatch: BatchStopwatch,
-    /// The limit on the bytes in flight when this batch was sent. The next limit is derived from this value, so that the responses to concurrent batches change the limit only once.
+    /// The limit on the bytes in flight when this batch was sent. The next limit is derived from
+    /// this value, so that the responses to concurrent batches change the limit only once.
     window_limit: usize,
-    /// The bytes in flight just after this batch was sent, including its own. Together with the batch's response time, this gives an estimate of the bandwidth.
+    /// The bytes in flight just after this batch was sent, including its own. Together with the
+    /// batch's response time, this gives an estimate of the bandwidth.
     window_bytes: usize,
 }
 
@@ -271,7 +284,11 @@ impl BatchWindow {
         let BatchStopwatch { began, longest_lap, .. } = batch.stopwatch;
         self.limit.observe(batch.window_limit, batch.window_bytes, began.elapsed());
 
-        // A batch with one large value can reach the limit on bytes in flight alone. If it takes several requests, the link is idle during their round trips. A second batch in flight at most doubles the time of each request, so allow one if this batch's longest request took at most a third of the timeout. That applies to later batches up to a quarter larger than this one.
+        // A batch with one large value can reach the limit on bytes in flight alone. If it takes
+        // several requests, the link is idle during their round trips. A second batch in flight at
+        // most doubles the time of each request, so allow one if this batch's longest request took
+        // at most a third of the timeout. That applies to later batches up to a quarter larger than
+        // this one.
         let is_pairable = longest_lap <= self.timeout / 3;
         self.pairable_bytes =
             if is_pairable { (batch.bytes * 5 / 4).min(MAX_BATCH_BYTES) } else { 0 };
@@ -292,7 +309,8 @@ impl BatchWindow {
 pub(in crate::cli) struct CallLimiter {
     limit: RefCell<AdaptiveLimit>,
     permits: Semaphore,
-    /// The number of the semaphore's permits, free and taken. It can lag behind `limit`, because a taken permit can be removed only when its call completes.
+    /// The number of the semaphore's permits, free and taken. It can lag behind `limit`, because a
+    /// taken permit can be removed only when its call completes.
     total_permits: Cell<usize>,
     /// Each running call holds a clone, so the strong count gives the number of calls in flight.
     /// Counting the taken permits would overstate that number, because the semaphore can assign a
@@ -302,7 +320,9 @@ pub(in crate::cli) struct CallLimiter {
 
 impl Default for CallLimiter {
     fn default() -> CallLimiter {
-        // The limit on concurrent calls must shrink before slow calls begin to time out and be retried. `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is given. So give it 5/3 of `try_timeout`, the timeout of a call's first attempt.
+        // The limit on concurrent calls must shrink before slow calls begin to time out and be
+        // retried. `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout
+        // that it is given. So give it 5/3 of `try_timeout`, the timeout of a call's first attempt.
         let limit = AdaptiveLimit::new(CALL_LIMIT_RANGE, Options::default().try_timeout * 5 / 3);
         let permits = limit.get();
         CallLimiter {
@@ -342,7 +362,8 @@ impl CallLimiter {
             self.permits.add_permits(missing);
             self.total_permits.set(limit.get());
         } else {
-            // The limit on concurrent calls is now below the number of permits. Discard this call's permit instead of returning it, so that one call fewer can run.
+            // The limit on concurrent calls is now below the number of permits. Discard this call's
+            // permit instead of returning it, so that one call fewer can run.
             permit.forget();
             self.total_permits.update(|total| total - 1);
         }

@@ -26,15 +26,21 @@ pub(in crate::cli) const MAX_BATCH_BYTES: usize = 192 << 10;
 /// inner transactions. By default, etcd limits the sum of the two to 128, and mökv allows 1,024
 /// operations in total.
 const NESTED_WIDTH: usize = 64;
-/// The maximum number of compares, or of writes, in each of the nested transactions that [`chained_txn`] builds. It is a server's default `max-txn-ops`, the limit on each list of a transaction.
+/// The maximum number of compares, or of writes, in each of the nested transactions that
+/// [`chained_txn`] builds. It is a server's default `max-txn-ops`, the limit on each list of a
+/// transaction.
 const CHAIN_WIDTH: usize = 128;
-/// The maximum number of keys that [`chained_txn`] may write atomically through nested transactions. With one compare and one write per key, the request stays within mökv's limit of 1,024 operations in total.
+/// The maximum number of keys that [`chained_txn`] may write atomically through nested
+/// transactions. With one compare and one write per key, the request stays within mökv's limit of
+/// 1,024 operations in total.
 pub(in crate::cli) const MAX_CHAINED_KEYS: usize = 500;
 /// The maximum number of keys in the range that [`unwritten_since`] compares. The server visits all
 /// of them while other writes wait, and mökv rejects a transaction that visits more than about
 /// 65,000.
 pub(in crate::cli) const MAX_GUARDED_KEYS: usize = 50_000;
-/// The maximum number of operations in the no-op transaction that [`shape_probe`] builds to test whether a server would accept a large transaction, before its values are uploaded. This many exceed the default limits of both mökv and etcd, yet take only 32 KiB.
+/// The maximum number of operations in the no-op transaction that [`shape_probe`] builds to test
+/// whether a server would accept a large transaction, before its values are uploaded. This many
+/// exceed the default limits of both mökv and etcd, yet take only 32 KiB.
 const MAX_PROBE_OPERATIONS: usize = 8192;
 /// The beginnings of the error messages for a transaction with too many operations, and for one
 /// that reads too many keys (the reasons TOO_MANY_OPERATIONS and LARGE_TXN in the manual). They are
@@ -58,18 +64,24 @@ pub(in crate::cli) fn flat_txn(guards: &[Compare], writes: &[RequestOp]) -> TxnR
     TxnRequest { compare: guards.to_vec(), success: writes.to_vec(), failure: Vec::new() }
 }
 
-/// Returns a transaction that makes `writes` if the compares in `guards` hold. It groups the writes into inner transactions, so that a server accepts more of them than in a single list.
+/// Returns a transaction that makes `writes` if the compares in `guards` hold. It groups the writes
+/// into inner transactions, so that a server accepts more of them than in a single list.
 ///
-/// It keeps only the first [`NESTED_WIDTH`] compares, so the caller must put the most important ones first. The others cannot move into the inner transactions: one of those could fail alone, and the writes would be applied only in part.
+/// It keeps only the first [`NESTED_WIDTH`] compares, so the caller must put the most important
+/// ones first. The others cannot move into the inner transactions: one of those could fail alone,
+/// and the writes would be applied only in part.
 pub(in crate::cli) fn nested_txn(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     let inner = writes.chunks(NESTED_WIDTH).map(|writes| flat_txn(&[], writes).into());
     let compare = guards.iter().take(NESTED_WIDTH).cloned().collect();
     TxnRequest { compare, success: inner.collect(), failure: Vec::new() }
 }
 
-/// Returns a transaction that makes all `writes` if all compares in `guards` hold, and none otherwise. It works even with more compares than a server accepts in one list.
+/// Returns a transaction that makes all `writes` if all compares in `guards` hold, and none
+/// otherwise. It works even with more compares than a server accepts in one list.
 ///
-/// The compares are split into groups, each with its own transaction. Each of those has the next one as its success branch, and the innermost has the writes. This helps only with mökv: etcd accepts no more keys in this layout than without nesting.
+/// The compares are split into groups, each with its own transaction. Each of those has the next
+/// one as its success branch, and the innermost has the writes. This helps only with mökv: etcd
+/// accepts no more keys in this layout than without nesting.
 pub(in crate::cli) fn chained_txn(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     if guards.len().max(writes.len()) <= CHAIN_WIDTH {
         return flat_txn(guards, writes);
@@ -99,7 +111,8 @@ pub(in crate::cli) async fn send_large_txn(
     if operation_count > MAX_BATCH_KEYS {
         match client.txn(probe).await {
             Err(error) if exceeds_limits(&error) => return Err(error),
-            // The no-op transaction only tests the server's limits, so ignore its other errors. If their cause persists, the real transaction returns them.
+            // The no-op transaction only tests the server's limits, so ignore its other errors. If
+            // their cause persists, the real transaction returns them.
             _ => {}
         }
     }

@@ -73,7 +73,9 @@ pub(super) fn find(
     if has_scheme("https://") || cacert.is_some() && !has_scheme("http://") {
         let tls = server.and_then(|network| Some(certificates::in_use(&network.ok()?.client_tls?)));
         let (trusted, identity) = match tls {
-            // If the `ETCD_*` variables give the server a trusted CA, it requires a certificate from its clients. By default, present the server's own certificate, which is usually valid for client authentication too.
+            // If the `ETCD_*` variables give the server a trusted CA, it requires a certificate
+            // from its clients. By default, present the server's own certificate, which is usually
+            // valid for client authentication too.
             Some(files) if files.trusted_ca.is_given() => {
                 (Some(files.trusted_ca.path), Some([files.cert.path, files.key.path]))
             }

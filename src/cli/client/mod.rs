@@ -108,7 +108,9 @@ impl ClientArgs {
     pub(crate) fn fill_from_etcd_env(&mut self) {
         let given = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
 
-        // If the user has given endpoints, use etcd's environment variables only if an endpoint is https:// and `--cacert` is missing. The variables may describe another cluster, whose credentials should not be sent to these endpoints.
+        // If the user has given endpoints, use etcd's environment variables only if an endpoint is
+        // https:// and `--cacert` is missing. The variables may describe another cluster, whose
+        // credentials should not be sent to these endpoints.
         if given
             .as_ref()
             .is_some_and(|endpoints| !endpoints.contains("https://") || self.cacert.is_some())
@@ -154,7 +156,10 @@ impl ClientArgs {
         note!("using {}", used.join(", "));
     }
 
-    /// Takes missing connection options from the `ETCDCTL_*` and `ETCD_*` variables, like [`Self::fill_from_etcd_env`]. But if no endpoints are given and a server listens at mökv's default endpoint, the command calls that server and ignores the variables. Read commands such as `mokv get` use this.
+    /// Takes missing connection options from the `ETCDCTL_*` and `ETCD_*` variables, like
+    /// [`Self::fill_from_etcd_env`]. But if no endpoints are given and a server listens at mökv's
+    /// default endpoint, the command calls that server and ignores the variables. Read commands
+    /// such as `mokv get` use this.
     pub(crate) fn fill_from_etcd_env_if_no_local_server(&mut self) {
         let has_local_server =
             || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
@@ -165,7 +170,9 @@ impl ClientArgs {
         }
     }
 
-    /// Returns the connection options in the `ETCDCTL_*` or `ETCD_*` variables, if this command has no endpoints and so calls the default one. If nothing responds there, the user has probably meant the cluster that those variables name.
+    /// Returns the connection options in the `ETCDCTL_*` or `ETCD_*` variables, if this command has
+    /// no endpoints and so calls the default one. If nothing responds there, the user has probably
+    /// meant the cluster that those variables name.
     fn ignored_etcd_cluster(&self) -> Option<etcd::EtcdEnvOptions> {
         let find = || etcd::find(&Vec::from_iter(std::env::vars_os()), None).ok()?;
         self.endpoints.is_empty().then(find)?
@@ -189,9 +196,12 @@ impl ClientArgs {
         variables
     }
 
-    /// Begins to build a `mokv VERB` command line for a message to suggest. It has this command's endpoints, TLS and user flags, so that it calls the same cluster when pasted. It never contains a password.
+    /// Begins to build a `mokv VERB` command line for a message to suggest. It has this command's
+    /// endpoints, TLS and user flags, so that it calls the same cluster when pasted. It never
+    /// contains a password.
     ///
-    /// Endpoints that came from environment variables are spelled out as a flag, because the command may be pasted into a shell whose variables name another cluster.
+    /// Endpoints that came from environment variables are spelled out as a flag, because the
+    /// command may be pasted into a shell whose variables name another cluster.
     pub(crate) fn advice(&self, verb: &'static str) -> SuggestedCommand {
         self.advice_with(verb, (!self.endpoints.is_empty()).then(|| self.endpoints_text()))
     }
@@ -438,7 +448,9 @@ async fn fetch_statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
     responses.into_iter().flatten().flatten().collect()
 }
 
-/// Returns whether the members' `statuses` show that the cluster has lost its quorum: at least one member cannot reach a majority of the voters, and none reports a leader. If any member has a leader, the others may merely be partitioned from a healthy majority.
+/// Returns whether the members' `statuses` show that the cluster has lost its quorum: at least one
+/// member cannot reach a majority of the voters, and none reports a leader. If any member has a
+/// leader, the others may merely be partitioned from a healthy majority.
 pub(crate) fn has_lost_majority<'a>(
     statuses: impl IntoIterator<Item = &'a Status> + Clone,
 ) -> bool {

@@ -47,7 +47,10 @@ const MAX_LISTED_DELETES: usize = 10;
 const MAX_DISPLAYED_VALUE_BYTES: usize = 100;
 
 const NO_BASE_MESSAGE: &str = "the archive has no base yet";
-/// The label that `archive status` prints for revisions that can be restored only by replaying the archived log past a point where the archiving process reconnected to the cluster. They are shown separately because that process could not prove that the cluster still had the same history afterwards.
+/// The label that `archive status` prints for revisions that can be restored only by replaying the
+/// archived log past a point where the archiving process reconnected to the cluster. They are shown
+/// separately because that process could not prove that the cluster still had the same history
+/// afterwards.
 const RECONNECT_STATE: &str = "seam";
 
 const RUN_HELP: &str = "\
@@ -199,7 +202,11 @@ fn status(args: &ArchiveStatusArgs) -> Result<(), CliError> {
         let loss =
             archive.failed(format!("{loss}; run `{}`", archive.location.advice("archive verify")));
 
-        // A missing or corrupt object normally fails the command. It is only a warning with `--max-age`, which tests how recent the archive is, or if its timeline (the archived history of one cluster) ended longer ago than the retention period. Such a timeline stays until the operator deletes it, and would otherwise fail every status check although the current cluster's archive is intact.
+        // A missing or corrupt object normally fails the command. It is only a warning with
+        // `--max-age`, which tests how recent the archive is, or if its timeline (the archived
+        // history of one cluster) ended longer ago than the retention period. Such a timeline stays
+        // until the operator deletes it, and would otherwise fail every status check although the
+        // current cluster's archive is intact.
         if args.max_age.is_none() && !expired.contains_key(&catalog.timeline.number) {
             return Err(loss);
         }
@@ -235,9 +242,12 @@ fn check_age(
     )))
 }
 
-/// Returns, by number, the timelines in `listed` that ended longer ago than their retention period. A timeline is the archived history of one cluster. Automatic pruning always keeps a timeline's last state, so the operator is warned to delete these by hand.
+/// Returns, by number, the timelines in `listed` that ended longer ago than their retention period.
+/// A timeline is the archived history of one cluster. Automatic pruning always keeps a timeline's
+/// last state, so the operator is warned to delete these by hand.
 ///
-/// A timeline counts as ended only if another one has newer data, so `all` must list at least the newest objects of every timeline.
+/// A timeline counts as ended only if another one has newer data, so `all` must list at least the
+/// newest objects of every timeline.
 fn find_expired(listed: &ArchiveReader, all: &ArchiveReader) -> BTreeMap<u32, ExpiredTimeline> {
     let found =
         listed.catalogs.iter().filter_map(|catalog| ExpiredTimeline::of(catalog, &all.catalogs));
@@ -251,10 +261,12 @@ fn warn_about_expired<'a>(archive: &ArchiveHandle, all: impl Iterator<Item = &'a
     }
 }
 
-/// Divides the archived history of one cluster into the rows of `archive status`, and returns each as (state, first revision, last revision). There are three states:
+/// Divides the archived history of one cluster into the rows of `archive status`, and returns each
+/// as (state, first revision, last revision). There are three states:
 ///
 /// - `restorable`: the archive can restore each of these revisions.
-/// - `seam`: a restore must replay the log past a point where the archiving process reconnected, and could not prove that the cluster still had the same history.
+/// - `seam`: a restore must replay the log past a point where the archiving process reconnected,
+///   and could not prove that the cluster still had the same history.
 /// - `hole`: these revisions cannot be restored.
 ///
 /// Each restorable range is followed by at most one `seam` row and one `hole` row, in this order.
@@ -263,7 +275,9 @@ fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevisio
     for (index, span) in catalog.spans.iter().enumerate() {
         ranges.push(("restorable", span.first, span.last));
 
-        // `span` is a range of restorable revisions. Find where the gap after it ends: just before the next such range or, after the last one, at the end of the archived log. If the log does not go on beyond the last range, there is no gap to report.
+        // `span` is a range of restorable revisions. Find where the gap after it ends: just before
+        // the next such range or, after the last one, at the end of the archived log. If the log
+        // does not go on beyond the last range, there is no gap to report.
         let next = catalog.spans.get(index + 1).map(|next_span| next_span.first);
         let end = next.map(|next_first| TimedRevision {
             revision: next_first.revision.saturating_sub(1),
@@ -271,7 +285,9 @@ fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevisio
         });
         let Some(end) = end.or(catalog.unreachable_end()) else { break };
 
-        // The first revisions of the gap may still be restorable, by replaying the archived log past a point where the archiving process reconnected to the cluster. `crossed` is the last of them. They get their own row, and the rest of the gap is shown as not restorable.
+        // The first revisions of the gap may still be restorable, by replaying the archived log
+        // past a point where the archiving process reconnected to the cluster. `crossed` is the
+        // last of them. They get their own row, and the rest of the gap is shown as not restorable.
         let crossed =
             catalog.replay_path(span.last.revision + 1).map_or(span.last, |path| path.last);
         let crossed = std::cmp::min_by_key(end, crossed, |bound| bound.revision);
@@ -284,7 +300,9 @@ fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevisio
     ranges
 }
 
-/// Prints which revisions the archive can and cannot restore, for each timeline (the archived history of one cluster). The table format adds a line with each timeline's size and retention period.
+/// Prints which revisions the archive can and cannot restore, for each timeline (the archived
+/// history of one cluster). The table format adds a line with each timeline's size and retention
+/// period.
 fn print_status(
     archive: &ArchiveHandle,
     catalogs: &[TimelineCatalog],
@@ -350,7 +368,8 @@ fn check_has_base(archive: &ArchiveHandle, reader: &ArchiveReader) -> Result<(),
     has_base.ok_or_else(|| archive.failed(NO_BASE_MESSAGE))
 }
 
-/// Deletes the backups and log files of the archive that are older than the retention period. Prints the outcome for each timeline (the archived history of one cluster).
+/// Deletes the backups and log files of the archive that are older than the retention period.
+/// Prints the outcome for each timeline (the archived history of one cluster).
 fn prune(args: &ArchivePruneArgs) -> Result<(), CliError> {
     let archive = ArchiveHandle::open(&args.url)?;
     archive.timelines(args.timeline)?;
@@ -413,7 +432,10 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
         }
         catalog.verify(&LocalHost, &mut verified).map_err(|error| archive.failed(error))?;
 
-        // A restore starts from a full backup and replays the archived log. If the newest log entries cannot be reached from any backup, report a missing backup. Do not report it for a history that ended longer ago than its retention period: nothing archives that cluster any more, so the operator could not fix the error.
+        // A restore starts from a full backup and replays the archived log. If the newest log
+        // entries cannot be reached from any backup, report a missing backup. Do not report it for
+        // a history that ended longer ago than its retention period: nothing archives that cluster
+        // any more, so the operator could not fix the error.
         if let Some(end) = catalog.unreachable_end()
             && !is_expired
         {
@@ -421,7 +443,10 @@ fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
             verified.losses.push(ArchiveError::Missing(base));
         }
 
-        // Where the archiving process reconnected, it could not prove that the cluster still had the same history, so the log before and after that point may not fit together. For each range of revisions that depends on such a point, rebuild the store at its last revision, and warn if that fails.
+        // Where the archiving process reconnected, it could not prove that the cluster still had
+        // the same history, so the log before and after that point may not fit together. For each
+        // range of revisions that depends on such a point, rebuild the store at its last revision,
+        // and warn if that fails.
         for (_, _, last) in
             revision_ranges(catalog).into_iter().filter(|(state, ..)| *state == RECONNECT_STATE)
         {
@@ -466,7 +491,11 @@ impl ArchiveLogArgs {
         Err(CliError::Usage(why.to_owned()))
     }
 
-    /// Returns whether the archive lacks changes in `part` that may lie between `--since` and `--until`, in which case the printed list is incomplete. That happens at a hole: revisions that the cluster compacted before they were archived. Their exact times are unknown, so they may lie anywhere from when the archived log was last known to be complete until the hole was discovered.
+    /// Returns whether the archive lacks changes in `part` that may lie between `--since` and
+    /// `--until`, in which case the printed list is incomplete. That happens at a hole: revisions
+    /// that the cluster compacted before they were archived. Their exact times are unknown, so they
+    /// may lie anywhere from when the archived log was last known to be complete until the hole was
+    /// discovered.
     fn is_relevant_hole(&self, part: &SegmentSlice) -> bool {
         let extent = part.segment.header.extent;
         let is_before =
@@ -531,7 +560,8 @@ fn log(args: &ArchiveLogArgs) -> Result<(), CliError> {
     loss.map_or(Ok(()), |loss| Err(archive.failed(format!("the list is incomplete: {loss}"))))
 }
 
-/// Prints the changes in one file of the archived log that match the key, `--since` and `--until` of `args`. Returns false once `--until` is reached, so that the caller reads no further files.
+/// Prints the changes in one file of the archived log that match the key, `--since` and `--until`
+/// of `args`. Returns false once `--until` is reached, so that the caller reads no further files.
 fn print_segment_slice(
     printer: &mut OutputPrinter<impl Write>,
     args: &ArchiveLogArgs,
@@ -562,7 +592,9 @@ fn print_segment_slice(
         }
     }
 
-    // Tell the caller to read the next log file unless its first revision is already past `--until`. That revision's time is not known yet, so pass 0, which is never past an `--until` that is a time.
+    // Tell the caller to read the next log file unless its first revision is already past
+    // `--until`. That revision's time is not known yet, so pass 0, which is never past an `--until`
+    // that is a time.
     Ok(compare(last + 1, 0, args.until).is_le())
 }
 

@@ -71,7 +71,8 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
 /// Fails if the key has a value, so that user data is not overwritten. A value left by an
 /// interrupted check is accepted.
 async fn ensure_key_unused(client: &Client, key: &str) -> Result<(), CliError> {
-    // An interrupted `mokv check` leaves a value such as "written through 127.0.0.1:8400", which is safe to overwrite. Recognize it by parsing it up to the port number.
+    // An interrupted `mokv check` leaves a value such as "written through 127.0.0.1:8400", which is
+    // safe to overwrite. Recognize it by parsing it up to the port number.
     let port_in = |value: &[u8]| {
         let endpoint = str::from_utf8(value).ok()?.strip_prefix(VALUE_PREFIX)?.trim();
         let (_, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains(' '))?;

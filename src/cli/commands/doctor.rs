@@ -40,7 +40,9 @@ pub(crate) struct DoctorArgs {
 /// The resolved configuration of the server that `mokv doctor` examines.
 pub(super) struct ExaminedServer {
     pub(super) settings: ServerSettings,
-    /// The first line of the report of `mokv doctor`, which tells the operator whether it examined the settings of `mokv etcd` or ignored the `ETCD_*` variables in favor of `mokv serve`. `None` if neither a flag nor a variable of etcd was given.
+    /// The first line of the report of `mokv doctor`, which tells the operator whether it examined
+    /// the settings of `mokv etcd` or ignored the `ETCD_*` variables in favor of `mokv serve`.
+    /// `None` if neither a flag nor a variable of etcd was given.
     source: Option<PreflightCheck>,
     warnings: Vec<PreflightCheck>,
     files: OtherFiles,
@@ -91,7 +93,9 @@ pub(super) fn resolve_server(
         return Ok(ExaminedServer { settings, source, warnings, files });
     }
 
-    // Reject a mix of etcd's settings with a `mokv serve` option that identifies a server, such as its name or data directory. The closure hides all environment variables, so that an inherited variable does not cause this error.
+    // Reject a mix of etcd's settings with a `mokv serve` option that identifies a server, such as
+    // its name or data directory. The closure hides all environment variables, so that an inherited
+    // variable does not cause this error.
     if let Some(serve_option) = serve.server_identifying_origin(&|_| None)? {
         return Err(usage!(
             "{serve_option} is not among the flags of etcd; put those after the word `etcd`"

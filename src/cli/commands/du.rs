@@ -21,9 +21,13 @@ use crate::cli::exit::CliError;
 use crate::cli::output::{OutputFormat, escape, json_value, print_rows};
 use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
 
-/// The minimum and maximum number of keys and subfolders that `mokv du` requests in one page of the listing. Within this range, the page size adapts to how long the responses take. The maximum is also the server's limit.
+/// The minimum and maximum number of keys and subfolders that `mokv du` requests in one page of the
+/// listing. Within this range, the page size adapts to how long the responses take. The maximum is
+/// also the server's limit.
 const PAGE_ENTRIES: RangeInclusive<usize> = 256..=8192;
-/// The server ends a page of the listing early once its key names exceed this many bytes for each requested entry. `mokv du` converts name bytes to entries at the same rate, so that a page of a few long names counts as a full page when it adapts the page size.
+/// The server ends a page of the listing early once its key names exceed this many bytes for each
+/// requested entry. `mokv du` converts name bytes to entries at the same rate, so that a page of a
+/// few long names counts as a full page when it adapts the page size.
 const NAME_BYTES_PER_ENTRY: usize = 128;
 
 const HELP: &str = "\
@@ -60,7 +64,9 @@ pub(crate) struct DuArgs {
 /// entries.
 #[derive(Default)]
 struct FolderUsage {
-    /// The keys and subfolders in this folder that use the most memory, among those listed so far. The totals of the last one may be incomplete, because a subfolder can continue on the next page of the listing.
+    /// The keys and subfolders in this folder that use the most memory, among those listed so far.
+    /// The totals of the last one may be incomplete, because a subfolder can continue on the next
+    /// page of the listing.
     entries: Vec<BrowseEntry>,
     /// The number of entries, including the small ones that were dropped from `entries`.
     count: usize,
@@ -190,7 +196,8 @@ fn entry_of(
     let size_bytes = pair.key.len() + pair.value.len();
 
     let mut entry = BrowseEntry::default();
-    // Copy the name. A `Bytes` slice of the key would keep the whole range response in memory for as long as the entry lives.
+    // Copy the name. A `Bytes` slice of the key would keep the whole range response in memory for
+    // as long as the entry lives.
     entry.name = pair.key[..name_bytes].to_vec().into();
     entry.is_folder = separator_at.is_some();
     entry.keys = 1;

@@ -92,7 +92,9 @@ fn editor() -> Result<Vec<OsString>, CliError> {
     }
 }
 
-/// Writes the edited text `new` to the key, and returns the revision of the write. Fails if the key no longer has the value `old`, so that a change that another client made during the editing is not lost.
+/// Writes the edited text `new` to the key, and returns the revision of the write. Fails if the key
+/// no longer has the value `old`, so that a change that another client made during the editing is
+/// not lost.
 async fn save(
     client: &Client,
     args: &EditArgs,
@@ -171,7 +173,8 @@ impl EditDraft {
         }
     }
 
-    /// Reads the temporary file that the user has edited. Opens it by path again, because some editors save by replacing the file.
+    /// Reads the temporary file that the user has edited. Opens it by path again, because some
+    /// editors save by replacing the file.
     fn read(&self) -> Result<Vec<u8>, CliError> {
         let mut text = Vec::new();
         File::open(&self.path)

@@ -59,7 +59,8 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     }
 
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
-    // The running server calls this closure to reload its configuration. The log is not redirected again: the log file is opened only to report an error if it cannot be written.
+    // The running server calls this closure to reload its configuration. The log is not redirected
+    // again: the log file is opened only to report an error if it cannot be written.
     let reread = move || {
         let TranslatedFlags { settings, log_output, .. } = read()?;
         log_output.as_deref().map(open_log).transpose()?;

@@ -98,7 +98,10 @@ async fn print_from_cluster(
         let versions = match step {
             Past::Events(events) => events.into_iter().filter_map(|event| event.kv).collect(),
             Past::Compacted { base } => {
-                // The watch has skipped ahead to `base`, the compacted revision. The store still has the version of the key that was current at `base`, but the watch does not send it, so read it with a range request. If a newer compaction has removed `base` too, restart the watch.
+                // The watch has skipped ahead to `base`, the compacted revision. The store still
+                // has the version of the key that was current at `base`, but the watch does not
+                // send it, so read it with a range request. If a newer compaction has removed
+                // `base` too, restart the watch.
                 let at_compaction =
                     client.range(RangeRequest::new(history_printer.key).at_revision(base)).await;
                 if at_compaction.as_ref().is_err_and(|error| error.is_compacted()) {
@@ -172,11 +175,16 @@ struct HistoryPrinter<'a> {
     has_times: bool,
     /// The revision of the last printed version, or 0 if there is none.
     last_revision: u64,
-    /// The revision from which on the printed history is complete: it has every later change of the key, unless `gap` reports missing revisions. The user is told this as how far back the history reaches.
+    /// The revision from which on the printed history is complete: it has every later change of the
+    /// key, unless `gap` reports missing revisions. The user is told this as how far back the
+    /// history reaches.
     complete_after: u64,
-    /// True once a version of the key or an entry of an archive's log was read. Revisions that are missing before then only mean that the history starts later. Revisions that are missing afterwards make the output incomplete, which fails the command.
+    /// True once a version of the key or an entry of an archive's log was read. Revisions that are
+    /// missing before then only mean that the history starts later. Revisions that are missing
+    /// afterwards make the output incomplete, which fails the command.
     has_started: bool,
-    /// A message about the last revisions that were missing or unreadable in the middle of the history. If it is set, the command fails at the end, because the output is incomplete.
+    /// A message about the last revisions that were missing or unreadable in the middle of the
+    /// history. If it is set, the command fails at the end, because the output is incomplete.
     gap: Option<String>,
 }
 
@@ -194,7 +202,8 @@ impl<'a> HistoryPrinter<'a> {
         }
     }
 
-    /// Prints `pair` if it is a version of the requested key. If it comes from the change log of a backup archive, `change` is that log entry, and supplies the time of the change.
+    /// Prints `pair` if it is a version of the requested key. If it comes from the change log of a
+    /// backup archive, `change` is that log entry, and supplies the time of the change.
     fn print(
         &mut self,
         pair: &KeyValue,
@@ -231,7 +240,9 @@ impl<'a> HistoryPrinter<'a> {
         self.printer.line(format_args!("{revision}\t{kind}\t{version}\t{time}{value}"))
     }
 
-    /// Records that the cluster or the archive lacks the changes of `revisions`. If nothing was read yet, the history merely starts later. Otherwise the output has a gap, so this warns, and the command fails at the end.
+    /// Records that the cluster or the archive lacks the changes of `revisions`. If nothing was
+    /// read yet, the history merely starts later. Otherwise the output has a gap, so this warns,
+    /// and the command fails at the end.
     fn report_missing(&mut self, revisions: RangeInclusive<u64>, cause: &str) {
         if revisions.is_empty() {
             return;

@@ -64,7 +64,10 @@ pub(super) async fn print(
 ) -> Result<usize, CliError> {
     let format = format.unwrap_or(OutputFormat::Plain);
     let keys_only = request.keys_only;
-    // JSON output can be fed to `mokv import`, which needs each lease's remaining TTL so that a leased key, such as a lock, still expires. Only the leader knows the TTLs, and a serializable read must work without a leader. Such a read therefore prints only the lease id, and `mokv import` rejects those lines.
+    // JSON output can be fed to `mokv import`, which needs each lease's remaining TTL so that a
+    // leased key, such as a lock, still expires. Only the leader knows the TTLs, and a serializable
+    // read must work without a leader. Such a read therefore prints only the lease id, and
+    // `mokv import` rejects those lines.
     let with_lease_times = format == OutputFormat::Json && !keys_only && !request.serializable;
 
     let mut printer = OutputPrinter::stdout();

@@ -35,9 +35,12 @@ pub(crate) const EXIT_LOST: i32 = 75;
 /// The exit code if the lock is not free within `--wait` (EX_CANTCREAT of sysexits.h).
 pub(crate) const EXIT_BUSY: i32 = 73;
 
-/// How long `mokv lock` waits for the lock before it first checks whether a key without a lease is ahead in the lock's queue. Such a key never expires, so the user is warned. A free lock is acquired within this delay, and so costs no extra read.
+/// How long `mokv lock` waits for the lock before it first checks whether a key without a lease is
+/// ahead in the lock's queue. Such a key never expires, so the user is warned. A free lock is
+/// acquired within this delay, and so costs no extra read.
 const FIRST_BLOCKER_CHECK_DELAY: Duration = Duration::from_millis(250);
-/// The longest interval between checks for a key that blocks the lock forever because it has no lease. The interval doubles after each check, up to this limit.
+/// The longest interval between checks for a key that blocks the lock forever because it has no
+/// lease. The interval doubles after each check, up to this limit.
 const MAX_BLOCKER_CHECK_DELAY: Duration = Duration::from_mins(1);
 
 const LOCK_HELP: &str = "\
@@ -211,7 +214,9 @@ async fn enforce_wait_limit(
         return Ok(EXIT_BUSY);
     }
 
-    // `--wait` is over, but no key is ahead of this client's in the lock's queue. So it is about to get the lock, and the caller's `select!` then drops this future. If that does not happen within the request timeout, the cluster is failing.
+    // `--wait` is over, but no key is ahead of this client's in the lock's queue. So it is about to
+    // get the lock, and the caller's `select!` then drops this future. If that does not happen
+    // within the request timeout, the cluster is failing.
     sleep(holder.client.timeout).await;
     Err(Error::DeadlineExceeded { message: format!("cannot confirm the lock {}", quote(name)) }
         .into())
@@ -303,7 +308,8 @@ async fn supervise(
     // If the lock may be lost or a signal has ended the command, stop all its descendants too. A
     // command that exited by itself may leave daemons running.
     if code.is_none() || job.was_interrupted() {
-        // Send SIGKILL 1/20 of the TTL before the lease can expire, so that the command is gone before another client can get the lock. Allow at most 1/5 of the TTL for a graceful exit.
+        // Send SIGKILL 1/20 of the TTL before the lease can expire, so that the command is gone
+        // before another client can get the lock. Allow at most 1/5 of the TTL for a graceful exit.
         let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
         job.terminate(kill_at, signals).await;
     }

@@ -150,7 +150,10 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
     let members = client.member_list().await?.members;
     let servers = client.servers().await?;
 
-    // Remove only a placeholder that `mokv member add` created, and never a real member. A placeholder has no client URLs, but neither does a member that has just joined and whose address is not confirmed yet. So also require that its name is not among `servers`, the members that have joined.
+    // Remove only a placeholder that `mokv member add` created, and never a real member. A
+    // placeholder has no client URLs, but neither does a member that has just joined and whose
+    // address is not confirmed yet. So also require that its name is not among `servers`, the
+    // members that have joined.
     let is_reserved = |member: &Member| {
         member.client_urls.is_empty() && servers.iter().all(|server| server.id != member.name)
     };

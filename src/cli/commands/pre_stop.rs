@@ -38,9 +38,13 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// If the Kubernetes API has not responded within this time, the hook assumes that the pod will be
 /// restarted.
 const API_TIMEOUT: Duration = Duration::from_mins(1);
-/// Once the other members are healthy enough for this pod to stop, they must stay so for this duration times the pod's StatefulSet ordinal. This keeps two terminating pods from each seeing the other as healthy and stopping together, which could lose the quorum.
+/// Once the other members are healthy enough for this pod to stop, they must stay so for this
+/// duration times the pod's StatefulSet ordinal. This keeps two terminating pods from each seeing
+/// the other as healthy and stopping together, which could lose the quorum.
 ///
-/// A rollout replaces pods from the highest ordinal to the lowest. If two pods terminate at once, the higher one therefore belongs to a later rollout. It waits longer, and then sees that the lower one is down.
+/// A rollout replaces pods from the highest ordinal to the lowest. If two pods terminate at once,
+/// the higher one therefore belongs to a later rollout. It waits longer, and then sees that the
+/// lower one is down.
 const STAGGER: Duration = Duration::from_secs(2);
 /// An extra wait for every pod. The Service keeps routing new connections to a terminating pod
 /// until each kube-proxy has synced, by default once per second.
@@ -95,7 +99,8 @@ struct PreStopHook {
     endpoint: String,
     pod: KubernetesPod,
     began: Instant,
-    /// When the hook stops waiting, and lets the pod terminate. It is set by `--wait`, and moves earlier if the StatefulSet's rollout is rolled back.
+    /// When the hook stops waiting, and lets the pod terminate. It is set by `--wait`, and moves
+    /// earlier if the StatefulSet's rollout is rolled back.
     deadline: Instant,
     /// The StatefulSet as last read from the Kubernetes API.
     stateful_set: Option<StatefulSet>,
@@ -354,7 +359,10 @@ impl OtherVoters {
         self.total - self.unhealthy.len() + 1 >= self.majority()
     }
 
-    /// Returns whether the member in this pod may stop, after the preStop hook has waited for `waited`. It may if all other voters are healthy, or if the cluster has no healthy majority even with this member. After `ALL_HEALTHY_TIMEOUT`, it is enough that the healthy other voters form a majority, so that one dead member cannot block a rollout.
+    /// Returns whether the member in this pod may stop, after the preStop hook has waited for
+    /// `waited`. It may if all other voters are healthy, or if the cluster has no healthy majority
+    /// even with this member. After `ALL_HEALTHY_TIMEOUT`, it is enough that the healthy other
+    /// voters form a majority, so that one dead member cannot block a rollout.
     fn can_lose_this_member(&self, waited: Duration) -> bool {
         let healthy = self.total - self.unhealthy.len();
         self.unhealthy.is_empty()

@@ -121,7 +121,10 @@ fn data_dir(args: &RecoverArgs) -> Result<Option<PathBuf>, CliError> {
     })
 }
 
-/// Returns the text that the operator reads before confirming that one surviving member becomes a new cluster. It names the reachable and unreachable members, and the writes that will be lost. `bump` is the minimum amount by which the store's revision will be raised so that no revision is reused, or 0 to leave it.
+/// Returns the text that the operator reads before confirming that one surviving member becomes a
+/// new cluster. It names the reachable and unreachable members, and the writes that will be lost.
+/// `bump` is the minimum amount by which the store's revision will be raised so that no revision is
+/// reused, or 0 to leave it.
 fn describe(plan: &RecoveryPlan, bump: u64) -> String {
     let RecoveryPlan { name, log, revision, survivors, silent } = plan;
     let revision = revision.map_or("unknown".to_owned(), |revision| revision.to_string());

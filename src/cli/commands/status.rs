@@ -19,11 +19,14 @@ use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::output::{OutputFormat, OutputPrinter, escape, print_with};
 
-/// The minimum time for which `mokv status` keeps polling before it reports a member as lagging or without a leader. A healthy member may be so briefly, while it applies entries or during an election.
+/// The minimum time for which `mokv status` keeps polling before it reports a member as lagging or
+/// without a leader. A healthy member may be so briefly, while it applies entries or during an
+/// election.
 const MIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of status requests while waiting for the members to settle.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The `role` in the status of a server whose data was restored from a backup, and that is waiting for the other restored members to start. `mokv status` prints a note for it instead of failing.
+/// The `role` in the status of a server whose data was restored from a backup, and that is waiting
+/// for the other restored members to start. `mokv status` prints a note for it instead of failing.
 const RESTORED: &str = "restored";
 const NON_VOTER: &str = "non-voter";
 /// The percentage of the memory limit from which a member gets a warning. The Prometheus alert for
@@ -269,7 +272,11 @@ async fn discover(
     let results = join_all(asked).await;
 
     let mut alive = Vec::new();
-    // Members may be unreachable only because the user connects through a tunnel to one of them, such as `kubectl port-forward`. Assume that only if even the member that has responded is unreachable at its advertised address, and then ask the leader which members are alive. Otherwise this machine can reach the members' network, so an unreachable member has really failed.
+    // Members may be unreachable only because the user connects through a tunnel to one of them,
+    // such as `kubectl port-forward`. Assume that only if even the member that has responded is
+    // unreachable at its advertised address, and then ask the leader which members are alive.
+    // Otherwise this machine can reach the members' network, so an unreachable member has really
+    // failed.
     if results.iter().any(|(response, _)| response.is_err())
         && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
         && fetch_member_status(client, own, &source.cluster_id).await.is_err()
@@ -287,7 +294,9 @@ async fn discover(
     beyond_tunnel
 }
 
-/// Asks the leader which members are healthy, for use when this machine cannot reach them directly. Returns the node ids of those that have stored the log up to index `committed`, and that send the leader a message during this call.
+/// Asks the leader which members are healthy, for use when this machine cannot reach them directly.
+/// Returns the node ids of those that have stored the log up to index `committed`, and that send
+/// the leader a message during this call.
 async fn caught_up_node_ids(client: &Client, committed: u64) -> Vec<String> {
     let start = Instant::now();
     loop {
@@ -302,7 +311,10 @@ async fn caught_up_node_ids(client: &Client, committed: u64) -> Vec<String> {
     }
 }
 
-/// Returns whether the leader's report on `member` shows that it has the log up to `committed`, and is alive. `waited` is how long the caller has been polling the leader. The leader must have heard from the member in the second half of that time, because an earlier message may have been sent just before the member died.
+/// Returns whether the leader's report on `member` shows that it has the log up to `committed`, and
+/// is alive. `waited` is how long the caller has been polling the leader. The leader must have
+/// heard from the member in the second half of that time, because an earlier message may have been
+/// sent just before the member died.
 fn is_following_leader(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
     member.match_index >= committed
         && waited >= POLL_INTERVAL
@@ -325,7 +337,9 @@ async fn fetch_member_status(
     Err(Error::Unavailable { message, is_tls_failure: false })
 }
 
-/// Polls the members until all are healthy, and returns the problems that remain at the deadline, such as a member that lags or knows no leader. The polling keeps a brief lag or an election from failing `mokv status`.
+/// Polls the members until all are healthy, and returns the problems that remain at the deadline,
+/// such as a member that lags or knows no leader. The polling keeps a brief lag or an election from
+/// failing `mokv status`.
 async fn poll_until_settled(client: &Client, responses: &mut Vec<StatusResponse>) -> Vec<String> {
     let committed =
         ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
@@ -346,7 +360,9 @@ async fn poll_until_settled(client: &Client, responses: &mut Vec<StatusResponse>
             }
         }
 
-        // If at most half of the members responded, poll until the deadline even if those look healthy. A leader that has just lost its quorum takes some time to notice, and reports no problem until then.
+        // If at most half of the members responded, poll until the deadline even if those look
+        // healthy. A leader that has just lost its quorum takes some time to notice, and reports no
+        // problem until then.
         let is_minority = (1..=responses.len() / 2).contains(&ok_responses(responses).count());
         if problems.is_empty() && !is_minority || Instant::now() >= deadline {
             return problems;
@@ -370,7 +386,10 @@ fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
         return vec![format!("{addr} and {other} belong to different clusters")];
     }
 
-    // If the cluster has lost its majority, add one message with the recovery instructions. It includes each member's `unready_caveat`, a note on why the usual remedy is not enough for that member. The per-member messages below then omit that note, so that it is not printed twice.
+    // If the cluster has lost its majority, add one message with the recovery instructions. It
+    // includes each member's `unready_caveat`, a note on why the usual remedy is not enough for
+    // that member. The per-member messages below then omit that note, so that it is not printed
+    // twice.
     let statuses = ok_responses(responses).map(|(_, status)| status);
     let is_majority_lost = has_lost_majority(statuses.clone());
     let remedy = is_majority_lost.then(|| lost_majority_message(statuses));
@@ -513,7 +532,9 @@ fn print_status(
     }
 }
 
-/// Returns the version of the data format of a member's store. Returns `None` if the member is still replaying its log and is not at the latest format yet, because a later entry may upgrade the format.
+/// Returns the version of the data format of a member's store. Returns `None` if the member is
+/// still replaying its log and is not at the latest format yet, because a later entry may upgrade
+/// the format.
 fn store_format(status: &Status) -> Option<u32> {
     let may_be_higher = status.recovering && status.store_format < status.latest_store_format;
     (!may_be_higher).then_some(status.store_format)

@@ -21,7 +21,8 @@ use crate::cli::output::{self, OutputFormat, OutputPrinter, escape, json_value};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time over which calls are counted when the tables are printed only once.
 const MIN_SAMPLE_MS: u64 = 5_000;
-/// When `mokv top` prints a single report, it first waits until the members have counted calls for [`MIN_SAMPLE_MS`]. After this time, it prints what they have counted so far.
+/// When `mokv top` prints a single report, it first waits until the members have counted calls for
+/// [`MIN_SAMPLE_MS`]. After this time, it prints what they have counted so far.
 const MAX_WAIT: Duration = Duration::from_secs(7);
 /// The number of rows per table if neither `--limit` nor the terminal's height decides it.
 const DEFAULT_ROWS: usize = 10;
@@ -111,7 +112,8 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
                 let fitting = if lines == 0 {
                     DEFAULT_ROWS
                 } else {
-                    // Divide the terminal's free lines equally among the tables of clients, prefixes, keys and watches.
+                    // Divide the terminal's free lines equally among the tables of clients,
+                    // prefixes, keys and watches.
                     usize::saturating_sub(lines, FRAME_LINES) / 4
                 };
                 sort_and_truncate(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
@@ -140,7 +142,9 @@ fn sort_and_truncate(top: &mut Top, sort: TopSortKey, limit: usize) {
     let share = |row: &TopRow| {
         amounts(row.rates).iter().zip(totals).map(|(own, total)| own / total).fold(0.0, f64::max)
     };
-    // Sort by the rate that `--sort` selects, and then by `share`, a row's largest fraction of any cluster-wide total. `--sort share` has no entry in the array from `amounts`, so the rate is then 0 for all rows, and `share` alone decides.
+    // Sort by the rate that `--sort` selects, and then by `share`, a row's largest fraction of any
+    // cluster-wide total. `--sort share` has no entry in the array from `amounts`, so the rate is
+    // then 0 for all rows, and `share` alone decides.
     let rate = |row: &TopRow| amounts(row.rates).get(sort as usize).copied().unwrap_or(0.0);
     for rows in [&mut top.clients, &mut top.prefixes, &mut top.keys] {
         rows.sort_by(|a, b| rate(b).total_cmp(&rate(a)).then(share(b).total_cmp(&share(a))));

@@ -122,9 +122,13 @@ fn print(response: TxnResponse, format: OutputFormat) -> Result<(), CliError> {
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
-    // Empty lines divide the input into three parts: compares, success operations and failure operations. A `#` comment alone between two empty lines takes up a part, and would silently move the success operations into the failure branch, so it is rejected if an operation follows.
+    // Empty lines divide the input into three parts: compares, success operations and failure
+    // operations. A `#` comment alone between two empty lines takes up a part, and would silently
+    // move the success operations into the failure branch, so it is rejected if an operation
+    // follows.
     //
-    // `comment` is the line number of the first comment while the current part has nothing else. `lone_comment` is that of a comment that was alone in an earlier part.
+    // `comment` is the line number of the first comment while the current part has nothing else.
+    // `lone_comment` is that of a comment that was alone in an earlier part.
     let mut comment = None;
     let mut lone_comment = None;
     let mut is_empty = true;
@@ -284,7 +288,9 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             "--" if takes_flags => takes_flags = false,
             _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
-            // In `get KEY END` and `del KEY END`, this word is END. Reject it if it starts with a dash, even a typographic one, because a mistyped flag such as `--prefx` would otherwise be taken as the end of a key range.
+            // In `get KEY END` and `del KEY END`, this word is END. Reject it if it starts with a
+            // dash, even a typographic one, because a mistyped flag such as `--prefx` would
+            // otherwise be taken as the end of a key range.
             _ if takes_flags && words.len() == 2 && required == 2 => {
                 if let Some(mark) = typography::leading_dash(word) {
                     return Err(typography::error_message(word, mark));

@@ -9,7 +9,8 @@ use crate::cli::exit::CliError;
 /// The unparsed value of one setting, and where it was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SettingValue {
-    /// The setting's value as it would be written after its flag. A list has commas between its items.
+    /// The setting's value as it would be written after its flag. A list has commas between its
+    /// items.
     pub(super) text: String,
     /// Where the value was set, for messages: `--rpc-port`, `MOKV_RPC_PORT` or
     /// `mokv.yaml: rpc-port`.

@@ -31,7 +31,8 @@ pub(crate) fn resolve(args: &ServeArgs) -> Result<ResolvedSettings, ConfigError>
     }
 }
 
-/// Returns a server's settings from its flags, the environment variables that `env` looks up, and the config file. Unlike `resolve`, it succeeds even if none of them sets the data directory.
+/// Returns a server's settings from its flags, the environment variables that `env` looks up, and
+/// the config file. Unlike `resolve`, it succeeds even if none of them sets the data directory.
 pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,

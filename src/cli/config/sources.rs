@@ -84,9 +84,12 @@ pub(crate) fn env_names() -> impl Iterator<Item = String> {
 }
 
 impl ServeArgs {
-    /// Returns the flag, variable or config file key that sets a server's data directory, name, addresses or TLS in the style of `mokv serve`, if there is one.
+    /// Returns the flag, variable or config file key that sets a server's data directory, name,
+    /// addresses or TLS in the style of `mokv serve`, if there is one.
     ///
-    /// `mokv doctor` uses this to tell whether a server is configured that way or with etcd's flags. Tuning settings, such as memory limits, say nothing about that, because they apply in both cases.
+    /// `mokv doctor` uses this to tell whether a server is configured that way or with etcd's
+    /// flags. Tuning settings, such as memory limits, say nothing about that, because they apply in
+    /// both cases.
     pub(crate) fn server_identifying_origin(
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,

@@ -33,17 +33,24 @@ pub(in crate::cli) struct SettingSpec {
     pub(super) get: fn(&ServeOptions) -> String,
 }
 
-/// A category of server settings. It tells `mokv dev`, `mokv doctor` and `mokv etcd` which settings to reject, skip or pass on.
+/// A category of server settings. It tells `mokv dev`, `mokv doctor` and `mokv etcd` which settings
+/// to reject, skip or pass on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SettingTag {
-    /// The setting describes one particular server, such as its directory or address, rather than tuning it. `mokv dev` chooses such settings itself for each of its servers, and rejects their flags.
+    /// The setting describes one particular server, such as its directory or address, rather than
+    /// tuning it. `mokv dev` chooses such settings itself for each of its servers, and rejects
+    /// their flags.
     Server,
     /// The setting affects how a server bootstraps or joins a cluster, so `mokv dev` does not
     /// accept it.
     Bootstrap,
-    /// The setting names a file that belongs to one server, such as its audit log or its JWT key. `mokv dev`, which runs a local test cluster, takes it only from a flag. A value in the environment or a config file is probably that of a real server, whose log and key the test cluster must not use.
+    /// The setting names a file that belongs to one server, such as its audit log or its JWT key.
+    /// `mokv dev`, which runs a local test cluster, takes it only from a flag. A value in the
+    /// environment or a config file is probably that of a real server, whose log and key the test
+    /// cluster must not use.
     File,
-    /// `mokv etcd`, which starts a server with etcd's flags, has a flag with the same name and meaning. Its value is passed to this setting without translation.
+    /// `mokv etcd`, which starts a server with etcd's flags, has a flag with the same name and
+    /// meaning. Its value is passed to this setting without translation.
     Etcd,
 }
 

@@ -24,11 +24,13 @@ pub(crate) struct DevTuningArgs(ServeArgs);
 /// The settings that all servers of a dev cluster share.
 #[derive(Debug)]
 pub(crate) struct DevTuning {
-    /// The default server settings with the user's shared settings applied. `mokv dev` derives each server's settings from them.
+    /// The default server settings with the user's shared settings applied. `mokv dev` derives each
+    /// server's settings from them.
     pub(crate) settings: ServerSettings,
     /// The same settings as command-line flags.
     pub(crate) flags: Vec<String>,
-    /// The variables and config file keys that `mokv dev` ignores because they are probably meant for another server, such as `MOKV_DATA_DIR`. A warning lists them.
+    /// The variables and config file keys that `mokv dev` ignores because they are probably meant
+    /// for another server, such as `MOKV_DATA_DIR`. A warning lists them.
     pub(crate) left_out: Vec<String>,
 }
 
@@ -82,7 +84,8 @@ impl DevTuningArgs {
             applies
         });
 
-        // The `shards` setting is the number of threads that serve requests. Default to one per server, because all servers of the dev cluster share this machine's cores.
+        // The `shards` setting is the number of threads that serve requests. Default to one per
+        // server, because all servers of the dev cluster share this machine's cores.
         merged
             .entry("shards")
             .or_insert_with(|| SettingValue::new("1".to_owned(), "--shards".to_owned()));
@@ -94,7 +97,9 @@ impl DevTuningArgs {
 }
 
 impl DevTuning {
-    /// Returns the names of the variables that configure one particular server, such as `MOKV_DATA_DIR`. `mokv dev` removes them from the environment of the command that it runs, which could otherwise act on the files or addresses of a real server.
+    /// Returns the names of the variables that configure one particular server, such as
+    /// `MOKV_DATA_DIR`. `mokv dev` removes them from the environment of the command that it runs,
+    /// which could otherwise act on the files or addresses of a real server.
     pub(crate) fn server_specific_variables() -> impl Iterator<Item = String> {
         let settings = SETTINGS.iter().filter(|setting| is_server_specific(setting.name));
         settings.map(|setting| setting.variable()).chain([CONFIG_FILE_ENV.to_owned()])

@@ -1,16 +1,27 @@
-//! Parses a YAML file, such as a server's config file, into a tree that keeps each scalar as it was written.
+//! Parses a YAML file, such as a server's config file, into a tree that keeps each scalar as it was
+//! written.
 //!
-//! A normal YAML loader turns `2024.10` into the number 2024.1, which would corrupt names and paths. So the tree is built from the parser's events, which have the original text. The caller reads `YamlScalar::written` for a name or a path, and `YamlScalar::normalized` for a number or a boolean.
+//! A normal YAML loader turns `2024.10` into the number 2024.1, which would corrupt names and
+//! paths. So the tree is built from the parser's events, which have the original text. The caller
+//! reads `YamlScalar::written` for a name or a path, and `YamlScalar::normalized` for a number or a
+//! boolean.
 //!
-//! A file may have Windows line endings, `#` comments, anchors, aliases and merge keys. `crate::text::read` has already decoded UTF-16 and removed a byte order mark. A key without a value, or with `null` or `~`, counts as not set.
+//! A file may have Windows line endings, `#` comments, anchors, aliases and merge keys.
+//! `crate::text::read` has already decoded UTF-16 and removed a byte order mark. A key without a
+//! value, or with `null` or `~`, counts as not set.
 //!
 //! Three checks reject a file that would silently mean something other than its author intended:
 //!
-//! - `check_line_breaks`: the parser implements YAML 1.2, whereas etcd reads YAML 1.1, in which three more characters end a line.
-//! - `check_marks`: an editor may have replaced ASCII quotes, dashes or spaces by typographic ones, which would become part of an unquoted value.
-//! - `YamlNode::check_directory`: etcd reads `data-dir: 2024.10` as the directory `2024.1`, so a server's data may be there.
+//! - `check_line_breaks`: the parser implements YAML 1.2, whereas etcd reads YAML 1.1, in which
+//!   three more characters end a line.
+//! - `check_marks`: an editor may have replaced ASCII quotes, dashes or spaces by typographic ones,
+//!   which would become part of an unquoted value.
+//! - `YamlNode::check_directory`: etcd reads `data-dir: 2024.10` as the directory `2024.1`, so a
+//!   server's data may be there.
 //!
-//! The last two look at the file system, although this is a parser. A server must keep using the directory that holds its data, however odd its name. If it started in a different, empty directory, it could bootstrap a second cluster.
+//! The last two look at the file system, although this is a parser. A server must keep using the
+//! directory that holds its data, however odd its name. If it started in a different, empty
+//! directory, it could bootstrap a second cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, mem};
@@ -45,7 +56,8 @@ pub(in crate::cli) enum YamlNode {
 pub(in crate::cli) struct YamlScalar {
     /// The type that YAML gives the value. A quoted value is text, unless a tag says otherwise.
     pub(in crate::cli) kind: YamlScalarType,
-    /// The text in the file, without its quotes and not converted to a number: `2024.10` stays `2024.10`.
+    /// The text in the file, without its quotes and not converted to a number: `2024.10` stays
+    /// `2024.10`.
     pub(in crate::cli) written: String,
     /// The line in the file, for error messages.
     line: usize,
@@ -60,7 +72,8 @@ pub(in crate::cli) enum YamlScalarType {
 }
 
 impl YamlNode {
-    /// Returns the line number to report in an error about this node. For a list or a mapping, that is the line of its first item or key, or `None` if it is empty.
+    /// Returns the line number to report in an error about this node. For a list or a mapping, that
+    /// is the line of its first item or key, or `None` if it is empty.
     pub(in crate::cli) fn line(&self) -> Option<usize> {
         match self {
             YamlNode::Scalar(scalar) => Some(scalar.line),
@@ -69,7 +82,8 @@ impl YamlNode {
         }
     }
 
-    /// Returns the text of a mapping key, or `None` if the key is not a string, such as a number or a list. Only a string can name a setting.
+    /// Returns the text of a mapping key, or `None` if the key is not a string, such as a number or
+    /// a list. Only a string can name a setting.
     pub(in crate::cli) fn name(&self) -> Option<&str> {
         match self {
             YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Text, written, .. }) => {
@@ -79,7 +93,9 @@ impl YamlNode {
         }
     }
 
-    /// Converts a scalar or a list to the text that a command-line flag would have: the items as written, joined by commas. Fails for a list item that contains a comma, because it would later be split in two.
+    /// Converts a scalar or a list to the text that a command-line flag would have: the items as
+    /// written, joined by commas. Fails for a list item that contains a comma, because it would
+    /// later be split in two.
     pub(in crate::cli) fn list_text(&self) -> Result<String, String> {
         let item = |item: &YamlNode| match item {
             YamlNode::Scalar(YamlScalar { written, .. }) if written.contains(',') => {
@@ -101,9 +117,14 @@ impl YamlNode {
         }
     }
 
-    /// Checks this node as the name of a data directory. Fails if YAML reads the name as a number or a boolean with another spelling, and a directory with that other spelling holds a server's data. `suffix` is appended to both spellings, as for etcd's default directory `NAME.etcd`.
+    /// Checks this node as the name of a data directory. Fails if YAML reads the name as a number
+    /// or a boolean with another spelling, and a directory with that other spelling holds a
+    /// server's data. `suffix` is appended to both spellings, as for etcd's default directory
+    /// `NAME.etcd`.
     ///
-    /// etcd and mökv 0.2 read `data-dir: 2024.10` as `2024.1`, and keep their data there. With the literal name, the server would start in an empty directory, where a single member bootstraps a new cluster.
+    /// etcd and mökv 0.2 read `data-dir: 2024.10` as `2024.1`, and keep their data there. With the
+    /// literal name, the server would start in an empty directory, where a single member bootstraps
+    /// a new cluster.
     pub(super) fn check_directory(&self, suffix: &str) -> Result<(), String> {
         let YamlNode::Scalar(
             scalar @ YamlScalar {
@@ -124,7 +145,9 @@ impl YamlNode {
 }
 
 impl YamlScalar {
-    /// Returns the value as a normal YAML loader would print it after parsing: `16` for `0x10`, `true` for `True`, and an empty string for `null`. A float stays a float, such as `1000.0` for `1e3`. To parse a setting, use `normalized`, which turns that into `1000`.
+    /// Returns the value as a normal YAML loader would print it after parsing: `16` for `0x10`,
+    /// `true` for `True`, and an empty string for `null`. A float stays a float, such as `1000.0`
+    /// for `1e3`. To parse a setting, use `normalized`, which turns that into `1000`.
     pub(in crate::cli) fn typed(&self) -> String {
         match self.kind {
             YamlScalarType::Null => String::new(),
@@ -134,7 +157,10 @@ impl YamlScalar {
         }
     }
 
-    /// Returns the text from which a numeric or boolean setting is parsed. It equals [`Self::typed`], the value as YAML reads it, except that any whole number becomes plain digits, which an integer parser accepts. Templates print large numbers as 8.589934592e+09, and YAML 1.1, which etcd reads, allows 8_589_934_592.
+    /// Returns the text from which a numeric or boolean setting is parsed. It equals
+    /// [`Self::typed`], the value as YAML reads it, except that any whole number becomes plain
+    /// digits, which an integer parser accepts. Templates print large numbers as 8.589934592e+09,
+    /// and YAML 1.1, which etcd reads, allows 8_589_934_592.
     pub(in crate::cli) fn normalized(&self) -> String {
         let typed = self.typed();
         match (typed.replace('_', ""), typed.parse::<f64>()) {
@@ -146,7 +172,9 @@ impl YamlScalar {
         }
     }
 
-    /// Returns whether this is the unquoted word `null`, `Null` or `NULL`, rather than `~` or an empty value. In a list of names, such a word is kept as a name instead of being rejected as an empty item.
+    /// Returns whether this is the unquoted word `null`, `Null` or `NULL`, rather than `~` or an
+    /// empty value. In a list of names, such a word is kept as a name instead of being rejected as
+    /// an empty item.
     fn is_null_word(&self) -> bool {
         self.kind == YamlScalarType::Null && self.written.eq_ignore_ascii_case("null")
     }
@@ -176,7 +204,9 @@ impl YamlScalarType {
     }
 }
 
-/// Returns `text` in decimal notation if YAML reads it as a finite number, such as `16` for `0x10`. Returns `None` otherwise, and also for an integer with a leading zero, such as `007`, which is kept as text.
+/// Returns `text` in decimal notation if YAML reads it as a finite number, such as `16` for `0x10`.
+/// Returns `None` otherwise, and also for an integer with a leading zero, such as `007`, which is
+/// kept as text.
 fn number(text: &str) -> Option<String> {
     let digits = text.trim_prefix('+');
     let integer = match digits.split_at_checked(2) {
@@ -236,7 +266,9 @@ pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
     format!("{key}: {quoted}\n")
 }
 
-/// Returns the `\uXXXX` escape with which a double-quoted YAML string can contain `mark`, one of the Unicode line breaks in [`UNUSUAL_BREAKS`]. Unlike the raw character, the escape means the same in YAML 1.1 and 1.2.
+/// Returns the `\uXXXX` escape with which a double-quoted YAML string can contain `mark`, one of
+/// the Unicode line breaks in [`UNUSUAL_BREAKS`]. Unlike the raw character, the escape means the
+/// same in YAML 1.1 and 1.2.
 fn escape(mark: char) -> String {
     format!("\\u{:04X}", u32::from(mark))
 }
@@ -258,7 +290,10 @@ fn check_line_breaks(text: &str) -> Result<(), String> {
         return Ok(());
     };
 
-    // To see whether the Unicode line breaks (U+0085, U+2028, U+2029) change the meaning, parse the text twice: as it is, and with them replaced by line feeds. Then compare the parser's events. Within a scalar, a line feed folds into a space, whereas YAML 1.1 keeps U+2028 and U+2029. That difference does not change the structure, so compare those two as spaces.
+    // To see whether the Unicode line breaks (U+0085, U+2028, U+2029) change the meaning, parse the
+    // text twice: as it is, and with them replaced by line feeds. Then compare the parser's events.
+    // Within a scalar, a line feed folds into a space, whereas YAML 1.1 keeps U+2028 and U+2029.
+    // That difference does not change the structure, so compare those two as spaces.
     let events = |text| {
         parser(text).map(|next| {
             let (event, _) = next.ok()?;
@@ -281,7 +316,8 @@ fn check_line_breaks(text: &str) -> Result<(), String> {
     ))
 }
 
-/// Returns the message for a YAML syntax error. If the cause is a tab in the indentation, which is hard to see in an editor, the message says so and advises spaces.
+/// Returns the message for a YAML syntax error. If the cause is a tab in the indentation, which is
+/// hard to see in an editor, the message says so and advises spaces.
 fn explain(error: &ScanError) -> String {
     match error.kind() {
         ErrorKind::TabInBlockIndentation
@@ -297,9 +333,12 @@ fn explain(error: &ScanError) -> String {
 /// Builds the tree of a file from the parser's events.
 struct YamlReader<'a> {
     events: Parser<'a, StrInput<'a>>,
-    /// The nodes that have an anchor (`&name`), by the parser's anchor id. An alias (`*name`) becomes a copy of one.
+    /// The nodes that have an anchor (`&name`), by the parser's anchor id. An alias (`*name`)
+    /// becomes a copy of one.
     anchors: BTreeMap<usize, YamlNode>,
-    /// The estimated memory of all nodes so far, including the copies for YAML anchors and aliases. Parsing fails if it exceeds `MAX_TREE_BYTES`, so that a short file with many aliases cannot exhaust the memory.
+    /// The estimated memory of all nodes so far, including the copies for YAML anchors and aliases.
+    /// Parsing fails if it exceeds `MAX_TREE_BYTES`, so that a short file with many aliases cannot
+    /// exhaust the memory.
     bytes: usize,
     /// The line of the last event, or of the parser's error.
     line: usize,
@@ -368,7 +407,9 @@ impl YamlReader<'_> {
     }
 }
 
-/// Adds the estimated memory of one YAML node with `text_bytes` of text to `bytes`, the running total for the file. Fails if the total or the node's `depth` exceeds its limit, so that a file cannot exhaust the memory or the stack.
+/// Adds the estimated memory of one YAML node with `text_bytes` of text to `bytes`, the running
+/// total for the file. Fails if the total or the node's `depth` exceeds its limit, so that a file
+/// cannot exhaust the memory or the stack.
 fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), String> {
     *bytes += NODE_BYTES + text_bytes;
     if depth > MAX_DEPTH {
@@ -381,7 +422,9 @@ fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), Stri
     }
 }
 
-/// Copies a node to remember it for a YAML anchor, or to expand an alias at the nesting level `depth`. The copy is first added to `bytes`, the estimated memory of the whole tree, so that nested aliases hit the size limit before they exhaust the memory.
+/// Copies a node to remember it for a YAML anchor, or to expand an alias at the nesting level
+/// `depth`. The copy is first added to `bytes`, the estimated memory of the whole tree, so that
+/// nested aliases hit the size limit before they exhaust the memory.
 fn copy_node(node: &YamlNode, depth: usize, bytes: &mut usize) -> Result<YamlNode, String> {
     let mut pending = vec![(node, depth)];
     while let Some((part, depth)) = pending.pop() {
@@ -398,11 +441,14 @@ fn copy_node(node: &YamlNode, depth: usize, bytes: &mut usize) -> Result<YamlNod
     Ok(node.clone())
 }
 
-/// Rejects an unquoted scalar with a curly quote, a typographic dash or an unusual space in place of ASCII syntax. YAML would silently make that character a part of the value.
+/// Rejects an unquoted scalar with a curly quote, a typographic dash or an unusual space in place
+/// of ASCII syntax. YAML would silently make that character a part of the value.
 ///
-/// The scalar is accepted if `TEXT` or `TEXT.etcd` is an existing data directory. Correcting such a name would start the server in an empty directory, where it could bootstrap a second cluster.
+/// The scalar is accepted if `TEXT` or `TEXT.etcd` is an existing data directory. Correcting such a
+/// name would start the server in an empty directory, where it could bootstrap a second cluster.
 fn check_marks(text: &str) -> Result<(), String> {
-    // Do not reject an unusual space, such as a no-break space, at the end of the value. It is harmless, because settings are trimmed before they are parsed.
+    // Do not reject an unusual space, such as a no-break space, at the end of the value. It is
+    // harmless, because settings are trimmed before they are parsed.
     match text.trim_end().split_ascii_whitespace().map(typography::check_word).find(Result::is_err)
     {
         Some(error) if !is_in_use(text) && !is_in_use(&format!("{text}.etcd")) => error,
@@ -410,7 +456,9 @@ fn check_marks(text: &str) -> Result<(), String> {
     }
 }
 
-/// Resolves YAML's merge keys: replaces each `<<: *other` in a mapping by the entries of the mappings that it refers to. The mapping's own keys win over merged ones, and an earlier merged mapping wins over a later one.
+/// Resolves YAML's merge keys: replaces each `<<: *other` in a mapping by the entries of the
+/// mappings that it refers to. The mapping's own keys win over merged ones, and an earlier merged
+/// mapping wins over a later one.
 fn resolve_merge_keys(entries: impl Iterator<Item = (YamlNode, YamlNode)>) -> YamlMapping {
     let is_mapping = |node: &YamlNode| matches!(node, YamlNode::Mapping(_));
     let mut own = YamlMapping::new();

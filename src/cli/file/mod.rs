@@ -33,7 +33,9 @@ const TEMP_NAME_SUFFIX: &str = ".part";
 /// Separates the original name from the number in the name of an old file that is kept for good, as
 /// in `FILE.kept-1`. A cleanup job that deletes `*.mokv` therefore skips the file.
 const KEPT_INFIX: &str = ".kept-";
-/// The suffix that the previous backup or export gets, instead of being overwritten, if the new file suggests but does not prove that the cluster has lost data. The next such rename replaces that file.
+/// The suffix that the previous backup or export gets, instead of being overwritten, if the new
+/// file suggests but does not prove that the cluster has lost data. The next such rename replaces
+/// that file.
 const PREVIOUS_SUFFIX: &str = ".previous";
 /// The length to which a file name is shortened before [`KEPT_INFIX`] or [`PREVIOUS_SUFFIX`] is
 /// appended. File systems allow 255 bytes in total.
@@ -74,7 +76,9 @@ impl<F: Borrow<File>> Write for PacedFile<F> {
 pub(super) fn regular_target(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
     loop {
-        // This loop follows symlinks by hand, but calls `metadata` first, which lets the kernel resolve them. That call fails on a symlink cycle, and on a link that the kernel refuses to follow, such as another user's in `/tmp`. So the loop follows neither.
+        // This loop follows symlinks by hand, but calls `metadata` first, which lets the kernel
+        // resolve them. That call fails on a symlink cycle, and on a link that the kernel refuses
+        // to follow, such as another user's in `/tmp`. So the loop follows neither.
         match path.metadata() {
             Ok(metadata) if !metadata.is_file() => return Ok(None),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -138,7 +142,10 @@ fn set_aside(path: &Path, decide: impl Fn() -> OldFileDecision) -> io::Result<()
             OldFileDecision::Keep(reason) => (reason, true),
         };
 
-        // While `decide` ran, a concurrent backup or export may have renamed the old file to `FILE.previous` and written its own new file at `path`. If so, decide again. Otherwise this command would rename that new file to `FILE.previous` too, and so overwrite the old file that was just saved there.
+        // While `decide` ran, a concurrent backup or export may have renamed the old file to
+        // `FILE.previous` and written its own new file at `path`. If so, decide again. Otherwise
+        // this command would rename that new file to `FILE.previous` too, and so overwrite the old
+        // file that was just saved there.
         if version_of(path) != Some(checked_version) {
             continue;
         }
@@ -156,7 +163,8 @@ fn set_aside(path: &Path, decide: impl Fn() -> OldFileDecision) -> io::Result<()
     Ok(())
 }
 
-/// Returns `PATH.previous`, the name under which [`OldFileDecision::Previous`] preserves an old backup or export instead of overwriting it.
+/// Returns `PATH.previous`, the name under which [`OldFileDecision::Previous`] preserves an old
+/// backup or export instead of overwriting it.
 pub(super) fn previous_of(path: &Path) -> PathBuf {
     with_suffix(path, PREVIOUS_SUFFIX)
 }
@@ -178,7 +186,8 @@ fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
     match fs::rename(path, &previous) {
         Ok(()) => Ok(Some(previous)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        // `NAME.previous` may be taken by a directory or by another user's file. Preserve the old file as `NAME.kept-N` instead, so that a scheduled backup does not fail.
+        // `NAME.previous` may be taken by a directory or by another user's file. Preserve the old
+        // file as `NAME.kept-N` instead, so that a scheduled backup does not fail.
         Err(_) => rename_to_kept(path),
     }
 }
@@ -186,7 +195,9 @@ fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
 /// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just
 /// renamed it.
 fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
-    // Reserve the first free `NAME.kept-N` by creating an empty file, so that the rename below cannot overwrite an earlier preserved backup. A hard link or RENAME_NOREPLACE would do that in one step, but not all file systems have them.
+    // Reserve the first free `NAME.kept-N` by creating an empty file, so that the rename below
+    // cannot overwrite an earlier preserved backup. A hard link or RENAME_NOREPLACE would do that
+    // in one step, but not all file systems have them.
     let mut number = 1u64;
     let kept = loop {
         let kept = with_suffix(path, &format!("{KEPT_INFIX}{number}"));
@@ -198,7 +209,9 @@ fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
     };
 
     let Err(error) = fs::rename(path, &kept) else { return Ok(Some(kept)) };
-    // Over NFS, a rename can report an error although it took effect. `kept` was created empty to reserve the name, so if it has data now, the rename has succeeded and the file must not be removed.
+    // Over NFS, a rename can report an error although it took effect. `kept` was created empty to
+    // reserve the name, so if it has data now, the rename has succeeded and the file must not be
+    // removed.
     if kept.metadata()?.len() > 0 {
         return Ok(Some(kept));
     }

@@ -17,17 +17,23 @@
 //! Without a suspicion, the old file is overwritten. Keys with a lease disappear when their clients
 //! stop, so they count towards a suspicion, but not towards a proof.
 
-/// What to do with the existing file at the path of a new backup or export. If the cluster may have lost data, that file may be the last good copy, so it is renamed instead of overwritten. The string in a variant is the reason, for the warning to the user.
+/// What to do with the existing file at the path of a new backup or export. If the cluster may have
+/// lost data, that file may be the last good copy, so it is renamed instead of overwritten. The
+/// string in a variant is the reason, for the warning to the user.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli) enum OldFileDecision {
-    /// Rename the old file to `FILE.kept-N`, which no command removes. Used if a data loss is proven, and if the old file is unreadable or of another kind, such as a backup that an export would overwrite.
+    /// Rename the old file to `FILE.kept-N`, which no command removes. Used if a data loss is
+    /// proven, and if the old file is unreadable or of another kind, such as a backup that an
+    /// export would overwrite.
     Keep(String),
-    /// Rename the old file to `FILE.previous`, which replaces any earlier file of that name. Used if a data loss is only suspected, so that repeated false alarms do not fill the disk.
+    /// Rename the old file to `FILE.previous`, which replaces any earlier file of that name. Used
+    /// if a data loss is only suspected, so that repeated false alarms do not fill the disk.
     Previous(String),
     Overwrite,
 }
 
-/// The number of keys in the previous backup or export, and how many of them the new one lacks. A large share suggests that the cluster has lost data.
+/// The number of keys in the previous backup or export, and how many of them the new one lacks. A
+/// large share suggests that the cluster has lost data.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::cli) struct MissingKeys {
     pub(in crate::cli) missing: u64,
@@ -35,9 +41,13 @@ pub(in crate::cli) struct MissingKeys {
 }
 
 impl OldFileDecision {
-    /// Decides whether a new backup or export may overwrite the old file. `suspicion` describes a sign that the cluster has lost data, such as most keys missing. Without one, the old file is overwritten.
+    /// Decides whether a new backup or export may overwrite the old file. `suspicion` describes a
+    /// sign that the cluster has lost data, such as most keys missing. Without one, the old file is
+    /// overwritten.
     ///
-    /// With one, the old file is kept for good if `prove` returns further evidence, and as `FILE.previous` otherwise. `prove` may read whole files or call the cluster, so it runs only in this case.
+    /// With one, the old file is kept for good if `prove` returns further evidence, and as
+    /// `FILE.previous` otherwise. `prove` may read whole files or call the cluster, so it runs only
+    /// in this case.
     pub(in crate::cli) fn decide(
         suspicion: Option<String>,
         prove: impl FnOnce() -> Option<String>,
@@ -57,7 +67,8 @@ impl MissingKeys {
         self.total += 1;
     }
 
-    /// Returns true if the new file lacks over half of the old file's keys, which counts as a sign of data loss.
+    /// Returns true if the new file lacks over half of the old file's keys, which counts as a sign
+    /// of data loss.
     pub(in crate::cli) fn is_most(self) -> bool {
         2 * self.missing > self.total
     }

@@ -134,9 +134,11 @@ fn is_flag_of_command(syntax: &CommandLineSyntax, name: &str, words: &[OsString]
     })
 }
 
-/// Moves the flags that all client commands share behind the subcommand, where clap expects them: `mokv -o json get k` becomes `mokv get -o json k`.
+/// Moves the flags that all client commands share behind the subcommand, where clap expects them:
+/// `mokv -o json get k` becomes `mokv get -o json k`.
 ///
-/// Declaring them as global flags in clap would allow both orders too. But then other commands, such as `mokv serve`, would also accept those flags, and silently ignore them.
+/// Declaring them as global flags in clap would allow both orders too. But then other commands,
+/// such as `mokv serve`, would also accept those flags, and silently ignore them.
 pub(crate) fn move_client_flags(
     syntax: &CommandLineSyntax,
     mut words: Vec<OsString>,

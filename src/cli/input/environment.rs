@@ -59,9 +59,12 @@ pub(crate) enum EnvValue<'a> {
     File(&'a Path),
 }
 
-/// Returns the environment variables that pass this command's connection `options`, given by variable name, on to a child process. Variables that the child inherits with the right value are left out.
+/// Returns the environment variables that pass this command's connection `options`, given by
+/// variable name, on to a child process. Variables that the child inherits with the right value are
+/// left out.
 ///
-/// Returns `None` if an inherited variable differs from its option. The user has then overridden it with a flag for this command only, and meant the variable's value for the child.
+/// Returns `None` if an inherited variable differs from its option. The user has then overridden it
+/// with a flag for this command only, and meant the variable's value for the child.
 pub(crate) fn variables_for_child(
     options: &[(&'static str, Option<EnvValue<'_>>)],
 ) -> Option<Vec<(&'static str, OsString)>> {
@@ -96,7 +99,9 @@ pub(crate) struct UnknownVariable {
     pub(crate) similar: Option<String>,
 }
 
-/// Returns the `MOKV_*` variables in this process's environment that mökv does not read, which are probably typos. `settings` yields the names of the variables that a server reads. Those of the client commands are known here.
+/// Returns the `MOKV_*` variables in this process's environment that mökv does not read, which are
+/// probably typos. `settings` yields the names of the variables that a server reads. Those of the
+/// client commands are known here.
 pub(crate) fn unknown_variables(settings: impl Iterator<Item = String>) -> Vec<UnknownVariable> {
     let text = |text: OsString| text.to_string_lossy().into_owned();
     unknown_among(settings, std::env::vars_os().map(|(name, value)| (text(name), text(value))))

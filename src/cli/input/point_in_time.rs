@@ -121,7 +121,9 @@ fn unambiguous_offset(zone: &TimeZone, time: DateTime) -> Option<Offset> {
     let offset_at = |time| zone.to_ambiguous_timestamp(time).offset();
     let previous = time.checked_sub(SignedDuration::from_secs(1)).ok()?;
     match (offset_at(previous), offset_at(time)) {
-        // A local time within the hour that daylight saving skips does not exist, but accept the first instant of that hour. Some zones skip the hour after midnight. A date without a time means midnight, and would otherwise be rejected on that day.
+        // A local time within the hour that daylight saving skips does not exist, but accept the
+        // first instant of that hour. Some zones skip the hour after midnight. A date without a
+        // time means midnight, and would otherwise be rejected on that day.
         (_, AmbiguousOffset::Unambiguous { offset })
         | (AmbiguousOffset::Unambiguous { offset }, AmbiguousOffset::Gap { .. }) => Some(offset),
         _ => None,
@@ -158,7 +160,8 @@ struct CivilTime {
     day: CivilDay,
     /// The time of day, without the fraction of the second, which is in `extra_ms`.
     time: Time,
-    /// The milliseconds to add to `time`: the fraction of the second, plus 1,000 for the leap second `:60`, which `time` holds as `:59`.
+    /// The milliseconds to add to `time`: the fraction of the second, plus 1,000 for the leap
+    /// second `:60`, which `time` holds as `:59`.
     extra_ms: i64,
 }
 

@@ -18,7 +18,9 @@ pub(crate) fn check_word(word: &str) -> Result<(), String> {
     let opens_quote = |&(at, character): &(usize, char)| {
         is_quote(character) && (at == 0 || word[..at].ends_with(['(', '[', '{', '=', ':', ',']))
     };
-    // Detects a non-ASCII or invisible space that was probably meant as a plain one. One inside the word and before a non-ASCII character is accepted, because it is probably intended, like the ideographic space in a Japanese name.
+    // Detects a non-ASCII or invisible space that was probably meant as a plain one. One inside the
+    // word and before a non-ASCII character is accepted, because it is probably intended, like the
+    // ideographic space in a Japanese name.
     let separates_words = |&(at, character): &(usize, char)| {
         is_blank(character)
             && (at == 0 || word[at..].chars().nth(1).is_none_or(|next| next.is_ascii()))

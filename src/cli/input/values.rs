@@ -78,7 +78,10 @@ pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
     }
 }
 
-/// Returns whether the directory `dir` has a server's data, or belonged to a member that was removed. If so, the caller must accept that name even if it looks mistyped, for example with curly quotes. With a corrected name, the server would start in an empty directory, and could create a second cluster.
+/// Returns whether the directory `dir` has a server's data, or belonged to a member that was
+/// removed. If so, the caller must accept that name even if it looks mistyped, for example with
+/// curly quotes. With a corrected name, the server would start in an empty directory, and could
+/// create a second cluster.
 pub(crate) fn is_in_use(dir: &str) -> bool {
     expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
 }
@@ -94,16 +97,21 @@ pub(crate) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| {
         let mut nodes = path.read_dir().into_iter().flatten().flatten();
         if (path.starts_with("~") || is_quoted(&path)) && nodes.any(|node| has_data(&node.path())) {
-            // A server of the dev cluster already has data under this literal path, including its `~` or quotes, so all servers must use it. Prefix `./`, or a server without data yet would expand the `~` or reject the quotes when it parses its own data directory.
+            // A server of the dev cluster already has data under this literal path, including its
+            // `~` or quotes, so all servers must use it. Prefix `./`, or a server without data yet
+            // would expand the `~` or reject the quotes when it parses its own data directory.
             return Ok(Path::new(".").join(path));
         }
         expand_data_dir(path)
     })
 }
 
-/// Replaces a leading `~` in the path of a data directory with the home directory. Rejects a path that still has shell quotes around it, which would name a directory below the working directory.
+/// Replaces a leading `~` in the path of a data directory with the home directory. Rejects a path
+/// that still has shell quotes around it, which would name a directory below the working directory.
 ///
-/// Does neither if a server's data is at the literal path, because the server would then start without its data. mökv 0.1 keeps data in a directory named `~`, and etcd in one with the quotes in its name.
+/// Does neither if a server's data is at the literal path, because the server would then start
+/// without its data. mökv 0.1 keeps data in a directory named `~`, and etcd in one with the quotes
+/// in its name.
 pub(crate) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
     if path.starts_with("~") && has_data(&path) {
         return Ok(path);

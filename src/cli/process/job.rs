@@ -80,20 +80,25 @@ pub(crate) struct ChildJob {
     /// True if this process has received one of the [`TERMINATION_SIGNALS`], and forwarded it.
     got_termination_signal: bool,
     group_state: ProcessGroupState,
-    /// The signals that wake this process without counting as an interruption of the command: SIGCHLD and, for a command in its own group, the terminal's SIGTSTP, SIGTTIN and SIGWINCH.
+    /// The signals that wake this process without counting as an interruption of the command:
+    /// SIGCHLD and, for a command in its own group, the terminal's SIGTSTP, SIGTTIN and SIGWINCH.
     events: SignalReceiver,
 }
 
-/// The state for signalling a child command, depending on its [`ProcessGroupMode`]. If it shares this process's group, keyboard signals are tracked, so that they are not delivered twice. Otherwise this holds the command's own group.
+/// The state for signalling a child command, depending on its [`ProcessGroupMode`]. If it shares
+/// this process's group, keyboard signals are tracked, so that they are not delivered twice.
+/// Otherwise this holds the command's own group.
 enum ProcessGroupState {
     Shared(KeyboardSignalTracker),
     Own(OwnProcessGroup),
 }
 
-/// A new process group that a child command leads, as under `mokv lock`. Dropping it kills any processes left in the group, so that none keeps running after the lock is released.
+/// A new process group that a child command leads, as under `mokv lock`. Dropping it kills any
+/// processes left in the group, so that none keeps running after the lock is released.
 struct OwnProcessGroup {
     id: Pid,
-    /// The process group of `mokv` itself, if it was the terminal's foreground group and has handed the terminal to the child command. On drop, it becomes the foreground group again.
+    /// The process group of `mokv` itself, if it was the terminal's foreground group and has handed
+    /// the terminal to the child command. On drop, it becomes the foreground group again.
     terminal_owner: Option<Pid>,
     /// The process that kills the job if this process dies. `None` once it has exited.
     guard: Option<Pid>,
@@ -108,14 +113,20 @@ impl ChildJob {
     pub(crate) fn start(mut command: Command, group: ProcessGroupMode) -> io::Result<ChildJob> {
         let events: &[Signal] = match group {
             ProcessGroupMode::Shared => &[Signal::CHILD],
-            // Catch SIGTSTP and SIGTTIN, so that they cannot stop this process. A stopped `mokv lock` would not renew its lease, and would lose the lock while the child command still runs. Ctrl-Z must not leave the terminal with a stopped foreground group either.
+            // Catch SIGTSTP and SIGTTIN, so that they cannot stop this process. A stopped
+            // `mokv lock` would not renew its lease, and would lose the lock while the child
+            // command still runs. Ctrl-Z must not leave the terminal with a stopped foreground
+            // group either.
             ProcessGroupMode::Own => &[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH],
         };
         let events = SignalReceiver::new(events).map_err(io::Error::other)?;
 
         let (id, group_state) = match group {
             ProcessGroupMode::Shared => {
-                // The terminal sends Ctrl-C to the whole process group, so such a signal is recorded and not forwarded to the child again. Start recording only just before the spawn: an earlier Ctrl-C did not reach the child, so it must be forwarded like any other signal.
+                // The terminal sends Ctrl-C to the whole process group, so such a signal is
+                // recorded and not forwarded to the child again. Start recording only just before
+                // the spawn: an earlier Ctrl-C did not reach the child, so it must be forwarded
+                // like any other signal.
                 let keystrokes = KeyboardSignalTracker::record()?;
                 (Pid::from_child(&command.spawn()?), ProcessGroupState::Shared(keystrokes))
             }
@@ -155,7 +166,9 @@ impl ChildJob {
                 return exit_code(status);
             }
 
-            // If the child command is the terminal's foreground group, keep it running. Ctrl-Z may have stopped it, or SIGTTIN if it read from the terminal before it became the foreground group. A stopped command would hold the terminal, and never finish.
+            // If the child command is the terminal's foreground group, keep it running. Ctrl-Z may
+            // have stopped it, or SIGTTIN if it read from the terminal before it became the
+            // foreground group. A stopped command would hold the terminal, and never finish.
             if matches!(
                 self.group_state,
                 ProcessGroupState::Own(OwnProcessGroup { terminal_owner: Some(_), .. })
@@ -240,7 +253,9 @@ impl ChildJob {
         }
     }
 
-    /// Returns the process ids of the child command and all its descendants, which must end with it. Returns none if the command shares this process's group, because such a command may leave processes running.
+    /// Returns the process ids of the child command and all its descendants, which must end with
+    /// it. Returns none if the command shares this process's group, because such a command may
+    /// leave processes running.
     fn descendants(&self) -> Vec<Pid> {
         match &self.group_state {
             ProcessGroupState::Own(group) => tree::find(|process| group.is_root(process)),
@@ -285,7 +300,8 @@ impl ChildJob {
 }
 
 impl OwnProcessGroup {
-    /// Starts `command` as the leader of a new process group. First starts `mokv guard`, a helper process that kills the command and its descendants if this process dies.
+    /// Starts `command` as the leader of a new process group. First starts `mokv guard`, a helper
+    /// process that kills the command and its descendants if this process dies.
     fn start(mut command: Command) -> io::Result<OwnProcessGroup> {
         let (reader, pipe) = io::pipe()?;
         let preexisting = current_descendants();
@@ -308,7 +324,10 @@ impl OwnProcessGroup {
         let own_group = Pid::from_raw(getpgrp().as_raw());
         let mut to_guard = pipe.try_clone()?;
 
-        // `mokv guard` is the helper process that kills the command if this process dies, and needs the command's process id for that. The forked child writes that id to the guard's pipe itself, before `exec`. If this process wrote it, it could be killed first, and the command would keep running.
+        // `mokv guard` is the helper process that kills the command if this process dies, and needs
+        // the command's process id for that. The forked child writes that id to the guard's pipe
+        // itself, before `exec`. If this process wrote it, it could be killed first, and the
+        // command would keep running.
         let enter_group = move || {
             if own_group.is_some() {
                 setpgid(None, None)?

@@ -25,7 +25,9 @@ pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
 /// The signals that a terminal sends for Ctrl-C and Ctrl-\.
 pub(crate) const KEYBOARD_SIGNALS: [Signal; 2] = [Signal::INT, Signal::QUIT];
 
-/// True until the running `mokv` command handles signals itself, by creating a [`SignalReceiver`]. While it is true, the fallback handlers of [`exit_on_signals_if_pid_1`] exit the process on a termination signal. Afterwards they do nothing, so that the command can shut down in order.
+/// True until the running `mokv` command handles signals itself, by creating a [`SignalReceiver`].
+/// While it is true, the fallback handlers of [`exit_on_signals_if_pid_1`] exit the process on a
+/// termination signal. Afterwards they do nothing, so that the command can shut down in order.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// If this process is PID 1, installs handlers that exit on a termination signal. The kernel drops

@@ -38,24 +38,31 @@ const PAGE_PAUSE_MS: u64 = 2;
 /// The base time for which the leader waits for the members' hashes. It grows with the size of the
 /// store.
 const RESPONSE_TIMEOUT_MS: u64 = 15_000;
-/// The pause before the leader compares the members' store hashes again, after a comparison that raised the alarm `CORRUPT` or found a member with a different hash. The estimated time to hash the store is added to it.
+/// The pause before the leader compares the members' store hashes again, after a comparison that
+/// raised the alarm `CORRUPT` or found a member with a different hash. The estimated time to hash
+/// the store is added to it.
 const REPEAT_PAUSE_MS: u64 = 2_000;
 /// `RESPONSE_TIMEOUT_MS` and `REPEAT_PAUSE_MS` each grow by a millisecond per this many bytes of
 /// the store. Actual hashing is several times faster.
 const BYTES_PER_MS: usize = 8 << 10;
-/// The time for which a successful comparison of the members' store hashes stays valid. A server that wants to replace its corrupt data from this cluster is accepted only if a majority has reported the same hash within this time.
+/// The time for which a successful comparison of the members' store hashes stays valid. A server
+/// that wants to replace its corrupt data from this cluster is accepted only if a majority has
+/// reported the same hash within this time.
 const RECENT_AGREEMENT_MS: u64 = 30_000;
 /// The interval at which the leader resends an unanswered hash request, and a follower resends the
 /// report that its store is corrupt.
 const RESEND_INTERVAL_MS: u64 = 1_000;
 
-/// The state of the corruption check in which the leader compares the hashes of all members' stores. The fields up to `report_at_ms` are used on every member, the rest only on the leader.
+/// The state of the corruption check in which the leader compares the hashes of all members'
+/// stores. The fields up to `report_at_ms` are used on every member, the rest only on the leader.
 #[derive(Debug, Default)]
 pub(super) struct StoreComparison {
-    /// A request for this member's store hash that must wait: the requesting leader, and the log index to apply before hashing.
+    /// A request for this member's store hash that must wait: the requesting leader, and the log
+    /// index to apply before hashing.
     pending_request: Option<(NodeId, Index)>,
     hashing: Option<HashJob>,
-    /// The last store hash that this member sent to the leader. It is kept to answer a resent request, and to compare with the majority's hash once the leader announces that.
+    /// The last store hash that this member sent to the leader. It is kept to answer a resent
+    /// request, and to compare with the majority's hash once the leader announces that.
     last_response: Option<StoreHash>,
     /// The time of the last hash request, or of the start of the process.
     requested_ms: u64,
@@ -66,15 +73,22 @@ pub(super) struct StoreComparison {
     /// The earliest time at which this follower reports its corrupt store to the leader again.
     report_at_ms: u64,
 
-    /// The corruption check for which this leader is collecting the members' store hashes, if one is in progress.
+    /// The corruption check for which this leader is collecting the members' store hashes, if one
+    /// is in progress.
     round: Option<ComparisonRound>,
-    /// The earliest time at which this leader compares the store hashes again because of an alarm or a diverged member. Periodic and requested comparisons ignore it.
+    /// The earliest time at which this leader compares the store hashes again because of an alarm
+    /// or a diverged member. Periodic and requested comparisons ignore it.
     repeat_at_ms: u64,
-    /// The time at which this leader last found that a majority of the voters has the same store hash.
+    /// The time at which this leader last found that a majority of the voters has the same store
+    /// hash.
     agreed_ms: Option<u64>,
-    /// Set if this leader should compare the members' store hashes now, without waiting for the periodic check. That happens when a server asks to replace its corrupt data from this cluster, which is allowed only once a majority has reported the same hash.
+    /// Set if this leader should compare the members' store hashes now, without waiting for the
+    /// periodic check. That happens when a server asks to replace its corrupt data from this
+    /// cluster, which is allowed only once a majority has reported the same hash.
     is_requested: bool,
-    /// The members that reported a corrupt store, or another store hash than the majority. A restart may not cure that, so the leader repeats the hash comparison while any of them is connected, until its hash matches.
+    /// The members that reported a corrupt store, or another store hash than the majority. A
+    /// restart may not cure that, so the leader repeats the hash comparison while any of them is
+    /// connected, until its hash matches.
     suspects: BTreeSet<NodeId>,
     /// The requests for snapshot chunks, by follower, that are held back while the stores differ
     /// and no hash has a majority.
@@ -91,7 +105,8 @@ struct HashJob {
     continue_at_ms: u64,
 }
 
-/// One run of the corruption check on the leader, which collects every connected member's hash of its store as of the log entry at `index`.
+/// One run of the corruption check on the leader, which collects every connected member's hash of
+/// its store as of the log entry at `index`.
 #[derive(Debug)]
 struct ComparisonRound {
     index: Index,
@@ -120,12 +135,15 @@ impl<R> StoreApplier<R> {
         self.comparison.alarm != CorruptionAlarm::None || self.store.is_corrupt()
     }
 
-    /// Returns whether a majority of the voters has reported the same store hash within `RECENT_AGREEMENT_MS`. Only then may a server with corrupt data replace it from this cluster.
+    /// Returns whether a majority of the voters has reported the same store hash within
+    /// `RECENT_AGREEMENT_MS`. Only then may a server with corrupt data replace it from this
+    /// cluster.
     pub(crate) fn has_agreed(&self, now_ms: u64) -> bool {
         self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_AGREEMENT_MS)
     }
 
-    /// Makes the leader compare the members' store hashes now instead of at the next periodic check, unless it is already doing so.
+    /// Makes the leader compare the members' store hashes now instead of at the next periodic
+    /// check, unless it is already doing so.
     pub(crate) fn request_comparison(&mut self) {
         self.comparison.is_requested |= self.comparison.round.is_none();
     }
@@ -173,7 +191,8 @@ impl<R> StoreApplier<R> {
             if round.waiting.is_empty() || now_ms >= round.deadline_ms {
                 return self.end_round(cx, now_ms);
             } else if now_ms >= round.resend_at_ms {
-                // Resend the hash request to the members that have not responded, because a broken connection may have lost the request or the response.
+                // Resend the hash request to the members that have not responded, because a broken
+                // connection may have lost the request or the response.
                 round.resend_at_ms = now_ms + RESEND_INTERVAL_MS;
                 let index = round.index;
                 let me = cx.leadership.local;
@@ -188,7 +207,9 @@ impl<R> StoreApplier<R> {
         None
     }
 
-    /// Returns whether the leader should begin to compare the members' store hashes. That is the case on request, when the periodic check is due, and after a pause while the alarm `CORRUPT` is raised or a member that had a wrong hash is connected.
+    /// Returns whether the leader should begin to compare the members' store hashes. That is the
+    /// case on request, when the periodic check is due, and after a pause while the alarm `CORRUPT`
+    /// is raised or a member that had a wrong hash is connected.
     fn is_round_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
         let StoreComparison { requested_ms, repeat_at_ms, is_requested, suspects, .. } =
             &self.comparison;
@@ -249,7 +270,8 @@ impl<R> StoreApplier<R> {
             return;
         }
 
-        // If this member has already sent its hash for this index, the leader has resent its request. Repeat the stored response, because the store may have moved past that index.
+        // If this member has already sent its hash for this index, the leader has resent its
+        // request. Repeat the stored response, because the store may have moved past that index.
         if let Some(response) = last_response.filter(|response| response.index == index.0) {
             return self.send_hash(leader, index, response.hash.map(StateHash), cx);
         }
@@ -350,7 +372,8 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Ends the collection of the members' store hashes. Determines which hash has a majority and whether to raise the alarm `CORRUPT`, and sends that outcome to the other members.
+    /// Ends the collection of the members' store hashes. Determines which hash has a majority and
+    /// whether to raise the alarm `CORRUPT`, and sends that outcome to the other members.
     fn end_round(
         &mut self,
         cx: &mut ReplicaContext<'_, R>,
@@ -366,7 +389,8 @@ impl<R> StoreApplier<R> {
             cx.raft.is_majority(agrees)
         });
 
-        // If too few members sent a hash to form a majority, and none of the hashes conflict, the comparison proves nothing. An existing `CORRUPT` alarm then stays raised.
+        // If too few members sent a hash to form a majority, and none of the hashes conflict, the
+        // comparison proves nothing. An existing `CORRUPT` alarm then stays raised.
         let alarm = match agreed {
             Some(_) => CorruptionAlarm::None,
             None if hashes.len() > 1 => CorruptionAlarm::NoMajorityHash,
@@ -402,7 +426,9 @@ impl<R> StoreApplier<R> {
         Some(outcome)
     }
 
-    /// Raises or clears the alarm `CORRUPT` according to the leader's comparison of the store hashes. Returns the followers' requests for snapshot chunks that were postponed while no hash had a majority. The caller must submit them again.
+    /// Raises or clears the alarm `CORRUPT` according to the leader's comparison of the store
+    /// hashes. Returns the followers' requests for snapshot chunks that were postponed while no
+    /// hash had a majority. The caller must submit them again.
     pub(crate) fn adopt_alarm(
         &mut self,
         outcome: HashCheckOutcome,

@@ -17,7 +17,9 @@ use crate::replica::config::ReplicaConfig;
 use crate::replica::output::ReplicaOutput;
 use crate::types::Index;
 
-/// The log index and key count of the snapshot from which the store was loaded. Recovery measures how many keys the log has added since, and extrapolates that to the unapplied entries. If many keys are to come, one sort at the end is cheaper than keeping the key index sorted.
+/// The log index and key count of the snapshot from which the store was loaded. Recovery measures
+/// how many keys the log has added since, and extrapolates that to the unapplied entries. If many
+/// keys are to come, one sort at the end is cheaper than keeping the key index sorted.
 #[derive(Debug, Default)]
 pub(super) struct BaseSnapshot {
     index: Index,
@@ -32,7 +34,8 @@ impl BaseSnapshot {
 }
 
 impl<R> StoreApplier<R> {
-    /// Tells the store how many keys of the snapshot are left to load. If there are many, the store stops updating its sorted key index, and rebuilds it with one sort at the end.
+    /// Tells the store how many keys of the snapshot are left to load. If there are many, the store
+    /// stops updating its sorted key index, and rebuilds it with one sort at the end.
     pub(super) fn expect_snapshot_keys(
         &mut self,
         config: &ReplicaConfig,
@@ -45,7 +48,10 @@ impl<R> StoreApplier<R> {
         );
     }
 
-    /// Estimates how many keys the log entries up to index `last` will add, from the rate at which the entries since the snapshot have added keys. If there are many, the store stops updating its sorted key index, and rebuilds it later with one sort. The store must not be serving reads yet, because they need that index.
+    /// Estimates how many keys the log entries up to index `last` will add, from the rate at which
+    /// the entries since the snapshot have added keys. If there are many, the store stops updating
+    /// its sorted key index, and rebuilds it later with one sort. The store must not be serving
+    /// reads yet, because they need that index.
     pub(crate) fn expect_logged_keys(
         &mut self,
         last: Index,
@@ -58,14 +64,17 @@ impl<R> StoreApplier<R> {
         self.expect_keys((added.saturating_mul(left) / applied.max(1)) as usize, config, output);
     }
 
-    /// Tells the store that about `coming` more keys will be inserted. If one sort at the end is cheaper than that many sorted inserts, the store gives up its sorted key index, whose memory is then freed in the background.
+    /// Tells the store that about `coming` more keys will be inserted. If one sort at the end is
+    /// cheaper than that many sorted inserts, the store gives up its sorted key index, whose memory
+    /// is then freed in the background.
     fn expect_keys(
         &mut self,
         coming: usize,
         config: &ReplicaConfig,
         output: &mut ReplicaOutput<R>,
     ) {
-        // Keep the sorted key index if the remaining inserts fit into one millisecond's work limit (`apply_work`). Rebuilding the index would not pay off for so few.
+        // Keep the sorted key index if the remaining inserts fit into one millisecond's work limit
+        // (`apply_work`). Rebuilding the index would not pay off for so few.
         if let Some(order) =
             self.store.defer_sorted_index(coming, config.tuning.apply_work as usize)
         {
@@ -79,7 +88,9 @@ impl<R> StoreApplier<R> {
         self.store.require_sorted_index();
     }
 
-    /// Continues to rebuild the sorted key index, which recovery has skipped updating. Sorting and applying entries together may do `budget` units of work per millisecond, so that neither stalls the event loop.
+    /// Continues to rebuild the sorted key index, which recovery has skipped updating. Sorting and
+    /// applying entries together may do `budget` units of work per millisecond, so that neither
+    /// stalls the event loop.
     pub(crate) fn continue_sorting(&mut self, budget: u64, now_ms: u64) {
         self.backlog.renew_budget(budget, now_ms);
         if self.store.is_sorting() && self.backlog.remaining_work > 0 {

@@ -34,11 +34,16 @@ pub(super) struct LeaseClock {
     read_at_ms: u64,
     /// The store's lease time (the sum of all applied ticks) at the last call of `advance`.
     logged_ms: u64,
-    /// A lower bound on the time since the last tick, the log entry that advances lease time. The leader writes this value into its next tick. It must not be too high, or leases would expire early.
+    /// A lower bound on the time since the last tick, the log entry that advances lease time. The
+    /// leader writes this value into its next tick. It must not be too high, or leases would expire
+    /// early.
     elapsed_ms: u64,
-    /// The term in which this leader proposed a tick (a log entry that advances lease time) that is not applied yet. No other tick is proposed meanwhile, because it would count the same time twice.
+    /// The term in which this leader proposed a tick (a log entry that advances lease time) that is
+    /// not applied yet. No other tick is proposed meanwhile, because it would count the same time
+    /// twice.
     proposed_in: Option<Term>,
-    /// The number of ids that `generate_id` has returned in this process. It is added to a random base to form the next id.
+    /// The number of ids that `generate_id` has returned in this process. It is added to a random
+    /// base to form the next id.
     generated_id_count: u64,
 }
 
@@ -78,10 +83,13 @@ impl<R> StoreApplier<R> {
             && cx.raft.accepts_proposals()
             && self.is_tick_due(cx, now_ms)
             && has_space
-            // Append the queued lease renewals before the entry that advances lease time. Otherwise that entry could expire a lease whose renewal has already reached the leader.
+            // Append the queued lease renewals before the entry that advances lease time. Otherwise
+            // that entry could expire a lease whose renewal has already reached the leader.
             && requests.propose_renewals(RenewalSelection::All, cx, now_ms)
         {
-            // Propose the entry that advances lease time directly, bypassing the write queue. In that queue, a later lease renewal could overtake it, and the lease would then lose time that passed before its renewal.
+            // Propose the entry that advances lease time directly, bypassing the write queue. In
+            // that queue, a later lease renewal could overtake it, and the lease would then lose
+            // time that passed before its renewal.
             let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));
             let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
             entry.push(&tick);
@@ -89,9 +97,13 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns whether the leader should log a tick, the entry that advances lease time and expires leases. A tick is due if a lease has run out, if a renewed lease waits for a tick to start its new TTL, or if the last tick is `CHECKPOINT_MS` old.
+    /// Returns whether the leader should log a tick, the entry that advances lease time and expires
+    /// leases. A tick is due if a lease has run out, if a renewed lease waits for a tick to start
+    /// its new TTL, or if the last tick is `CHECKPOINT_MS` old.
     fn is_tick_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
-        // The leases are ordered by expiry, so only the first and the last matter. The first expires soonest. A lease that was just granted or renewed sorts last, and has no `left_ms` until the next entry that advances lease time starts its TTL.
+        // The leases are ordered by expiry, so only the first and the last matter. The first
+        // expires soonest. A lease that was just granted or renewed sorts last, and has no
+        // `left_ms` until the next entry that advances lease time starts its TTL.
         let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
         let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
         let elapsed_ms = self.lease_clock.elapsed_ms;
@@ -118,7 +130,11 @@ impl LeaseClock {
         self.proposed_in.take_if(|term| Some(*term) != led_term);
         let ticked_ms = logged_ms - std::mem::replace(&mut self.logged_ms, logged_ms);
         if ticked_ms > 0 {
-            // An entry that advances lease time by `ticked_ms` was applied. Its proposer knows how much time has passed since the proposal; all other members restart from zero. The proposer keeps at most `MAX_STEP_MS` of that time: a slow commit also delays the responses to lease renewals, and must not expire the lease of a client that waits for such a response.
+            // An entry that advances lease time by `ticked_ms` was applied. Its proposer knows how
+            // much time has passed since the proposal; all other members restart from zero. The
+            // proposer keeps at most `MAX_STEP_MS` of that time: a slow commit also delays the
+            // responses to lease renewals, and must not expire the lease of a client that waits for
+            // such a response.
             let own = self.proposed_in.take();
             self.elapsed_ms =
                 own.map_or(0, |_| self.elapsed_ms.saturating_sub(ticked_ms).min(MAX_STEP_MS));

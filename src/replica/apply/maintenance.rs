@@ -37,7 +37,9 @@ use crate::types::{Command, LogSpace, Revision, StoreFormat};
 const AGE_SAMPLES: u64 = 60;
 /// With retention by revision count, the interval at which older revisions expire, as in etcd.
 const COUNT_INTERVAL_MS: u64 = 300_000;
-/// How far ahead a member predicts compactions, to find the oldest revision from which a watch can still be resumed. A client that loses its member is assumed to resume its watches at another one within this time.
+/// How far ahead a member predicts compactions, to find the oldest revision from which a watch can
+/// still be resumed. A client that loses its member is assumed to resume its watches at another one
+/// within this time.
 const FORECAST_MS: u64 = 30_000;
 /// The least interval between two steps of freeing compacted history, which leaves the rest of the
 /// time to clients.
@@ -50,7 +52,8 @@ pub(super) struct StoreMaintenance {
     revisions: VecDeque<(u64, Revision)>,
     /// The last revision that is older than the time for which history is kept.
     expired: Revision,
-    /// The last time at which `expired` was recomputed under the policy that keeps a fixed number of revisions. That is repeated every `COUNT_INTERVAL_MS`.
+    /// The last time at which `expired` was recomputed under the policy that keeps a fixed number
+    /// of revisions. That is repeated every `COUNT_INTERVAL_MS`.
     expired_by_count_at_ms: u64,
     /// The time of the last step that freed compacted history.
     trimmed_at_ms: u64,
@@ -78,7 +81,9 @@ impl<R> StoreApplier<R> {
         now_ms: u64,
     ) {
         self.age_history(cx.config, now_ms);
-        // A paginated read keeps the versions that it needs in memory, even after they are compacted. Cancel each client read that holds a quarter of the memory limit that way. Backups are cancelled only once the memory is full.
+        // A paginated read keeps the versions that it needs in memory, even after they are
+        // compacted. Cancel each client read that holds a quarter of the memory limit that way.
+        // Backups are cancelled only once the memory is full.
         self.store.cancel_views(ReaderKind::Client, cx.config.max_memory_bytes / 4);
         self.drop_delete_events(log_space, capacity, cx.config);
 
@@ -101,7 +106,8 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns whether this server may propose a compaction or a format upgrade now. It must be the leader, have applied an entry of its term, and have no such command pending.
+    /// Returns whether this server may propose a compaction or a format upgrade now. It must be the
+    /// leader, have applied an entry of its term, and have no such command pending.
     pub(super) fn may_maintain(
         &self,
         requests: &PendingRequests<R>,
@@ -114,7 +120,10 @@ impl<R> StoreApplier<R> {
             && self.applied.term >= leadership.term
     }
 
-    /// Frees the tombstones of the latest revision if that revision is compacted and has only deletes, and memory or disk space is short. They are normally kept for watchers until a later revision is compacted. But a full store accepts no put that would create a later revision, so it would never get that space back.
+    /// Frees the tombstones of the latest revision if that revision is compacted and has only
+    /// deletes, and memory or disk space is short. They are normally kept for watchers until a
+    /// later revision is compacted. But a full store accepts no put that would create a later
+    /// revision, so it would never get that space back.
     pub(crate) fn drop_delete_events(
         &mut self,
         log_space: LogSpace,
@@ -129,7 +138,9 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns the revision to compact to, so that the history takes at most `max_bytes`. If full disks leave no majority with enough space, returns the current revision: snapshots contain the history, so dropping all of it frees the most disk space.
+    /// Returns the revision to compact to, so that the history takes at most `max_bytes`. If full
+    /// disks leave no majority with enough space, returns the current revision: snapshots contain
+    /// the history, so dropping all of it frees the most disk space.
     fn compaction_target(
         &self,
         cluster_space: &ClusterLogSpace<'_>,
@@ -142,7 +153,10 @@ impl<R> StoreApplier<R> {
         self.first_kept(max_bytes, self.maintenance.expired, config)
     }
 
-    /// Predicts the revision up to which the leader may soon compact, so that a watch is not resumed from a revision that is about to disappear. The prediction assumes that `FORECAST_MS` pass, and that the history grows by an eighth of its maximum size. `limit_bytes` is the lowest memory limit of all members.
+    /// Predicts the revision up to which the leader may soon compact, so that a watch is not
+    /// resumed from a revision that is about to disappear. The prediction assumes that
+    /// `FORECAST_MS` pass, and that the history grows by an eighth of its maximum size.
+    /// `limit_bytes` is the lowest memory limit of all members.
     pub(crate) fn forecast_compaction(
         &self,
         limit_bytes: usize,
@@ -159,11 +173,14 @@ impl<R> StoreApplier<R> {
         self.first_kept(max_bytes / 8 * 7, expired, config)
     }
 
-    /// Returns the oldest revision that a compaction should keep. History above `max_bytes` is compacted regardless of its age. Below that size, only the revisions up to `expired`, which are older than the retention allows, are compacted, and the configured minimum size stays.
+    /// Returns the oldest revision that a compaction should keep. History above `max_bytes` is
+    /// compacted regardless of its age. Below that size, only the revisions up to `expired`, which
+    /// are older than the retention allows, are compacted, and the configured minimum size stays.
     fn first_kept(&self, max_bytes: usize, expired: Revision, config: &ReplicaConfig) -> Revision {
         let bytes = self.store.readable_history_bytes();
         if bytes > max_bytes {
-            // Compact to less than `max_bytes`, so that the next compaction is not due at once: to half of it if history is kept by size only, and otherwise to 7/8.
+            // Compact to less than `max_bytes`, so that the next compaction is not due at once: to
+            // half of it if history is kept by size only, and otherwise to 7/8.
             let eighths = if config.history().ms == 0 { 4 } else { 7 };
             self.store.compaction_target(max_bytes / 8 * eighths)
         } else if bytes > config.history().min_bytes {
@@ -173,7 +190,9 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns the size above which the history of old key versions is compacted regardless of its age, for a member whose memory limit is `limit_bytes`. That is normally a quarter of the limit, and less if the current keys need the memory.
+    /// Returns the size above which the history of old key versions is compacted regardless of its
+    /// age, for a member whose memory limit is `limit_bytes`. That is normally a quarter of the
+    /// limit, and less if the current keys need the memory.
     pub(super) fn max_history_bytes(
         &self,
         limit_bytes: usize,

@@ -81,9 +81,11 @@ struct ApplyBacklog<R> {
     entries: VecDeque<BacklogEntry<R>>,
     /// The size of the entries.
     len_bytes: usize,
-    /// The units of work (visited keys and copied bytes) that applying entries may still do in this millisecond. At 0, apply pauses, so that Raft and reads can run.
+    /// The units of work (visited keys and copied bytes) that applying entries may still do in this
+    /// millisecond. At 0, apply pauses, so that Raft and reads can run.
     remaining_work: u64,
-    /// The start of the next millisecond, when `remaining_work` is refilled and a paused apply continues.
+    /// The start of the next millisecond, when `remaining_work` is refilled and a paused apply
+    /// continues.
     resume_at_ms: u64,
 }
 
@@ -108,7 +110,8 @@ impl<R> ApplyBacklog<R> {
         ApplyBacklog { entries: VecDeque::new(), len_bytes: 0, remaining_work: 0, resume_at_ms: 0 }
     }
 
-    /// Refills `remaining_work` to `budget` if a new millisecond has begun. That limits the work of applying entries per millisecond, so that Raft and reads can run in between.
+    /// Refills `remaining_work` to `budget` if a new millisecond has begun. That limits the work of
+    /// applying entries per millisecond, so that Raft and reads can run in between.
     fn renew_budget(&mut self, budget: u64, now_ms: u64) {
         if now_ms >= self.resume_at_ms {
             self.resume_at_ms = now_ms + 1;
@@ -193,7 +196,9 @@ impl<R> StoreApplier<R> {
         self.backlog.len_bytes
     }
 
-    /// Returns an upper bound on the bytes of existing values that this server's committed but unapplied writes will copy (puts with `ignore_value`). Those bytes need memory, but are not part of the entries' size.
+    /// Returns an upper bound on the bytes of existing values that this server's committed but
+    /// unapplied writes will copy (puts with `ignore_value`). Those bytes need memory, but are not
+    /// part of the entries' size.
     pub(crate) fn copied_bytes(&self) -> usize {
         self.backlog.entries.iter().map(|committed| committed.copied_bytes).sum()
     }
@@ -230,15 +235,21 @@ impl<R> StoreApplier<R> {
         });
     }
 
-    /// Returns whether a committed entry is waiting, and may be applied now. Apply may do `budget` units of work per millisecond; this call refills that allowance if a new millisecond has begun.
+    /// Returns whether a committed entry is waiting, and may be applied now. Apply may do `budget`
+    /// units of work per millisecond; this call refills that allowance if a new millisecond has
+    /// begun.
     pub(crate) fn poll_budget(&mut self, budget: u64, now_ms: u64) -> bool {
         self.backlog.renew_budget(budget, now_ms);
         let is_waiting = self.is_scanning() || self.store.is_sorting();
-        // Do not start an entry with less than a quarter of this millisecond's work limit left. Apply would probably pause in the middle of it, which delays backups: they can begin only between two entries.
+        // Do not start an entry with less than a quarter of this millisecond's work limit left.
+        // Apply would probably pause in the middle of it, which delays backups: they can begin only
+        // between two entries.
         self.backlog.remaining_work > budget / 4 && self.has_backlog() && !is_waiting
     }
 
-    /// Applies the oldest unapplied entry, and responds to the requests whose commands complete. If this millisecond's work limit is reached first, the rest of the entry stays queued for the next call.
+    /// Applies the oldest unapplied entry, and responds to the requests whose commands complete. If
+    /// this millisecond's work limit is reached first, the rest of the entry stays queued for the
+    /// next call.
     pub(crate) fn apply_next(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -294,7 +305,9 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Applies the commands of an entry until none is left, or this millisecond's work limit is reached. Returns the reply handle and the result of each completed command that came from a client of this server.
+    /// Applies the commands of an entry until none is left, or this millisecond's work limit is
+    /// reached. Returns the reply handle and the result of each completed command that came from a
+    /// client of this server.
     fn apply_commands(
         &mut self,
         committed: &mut BacklogEntry<R>,
@@ -310,7 +323,8 @@ impl<R> StoreApplier<R> {
             let applied = if self.store.is_paused() {
                 self.store.resume(until)
             } else {
-                // Build a transaction's response only if this server must deliver it: to its own client, or to a follower that cannot apply the entry because its disk is full.
+                // Build a transaction's response only if this server must deliver it: to its own
+                // client, or to a follower that cannot apply the entry because its disk is full.
                 let responds = waiters.front().is_some_and(|(at, waiter)| {
                     at == applied_count
                         && matches!(waiter, WriteWaiter::Local(_) | WriteWaiter::Delegated { .. })

@@ -23,13 +23,17 @@ use crate::replica::context::ReplicaContext;
 use crate::store::HistoricalReads;
 use crate::types::{Command, Entry, EntryBuilder, EntryKind, Index};
 
-/// The state of the log replay at startup, on a server that is its cluster's only voter. Such a server may drop old revisions during the replay, so that it can start under a lower memory limit than its data was written with.
+/// The state of the log replay at startup, on a server that is its cluster's only voter. Such a
+/// server may drop old revisions during the replay, so that it can start under a lower memory limit
+/// than its data was written with.
 #[derive(Debug)]
 pub(super) struct StartupReplay {
-    /// The index of the entry whose application ends the startup replay: the last recovered entry, or the compaction that is proposed afterwards if old revisions were dropped.
+    /// The index of the entry whose application ends the startup replay: the last recovered entry,
+    /// or the compaction that is proposed afterwards if old revisions were dropped.
     last: Index,
     stage: LogReplayStage,
-    /// The old revisions that transactions in the rest of the log read. They must not be dropped to save memory, or those transactions would have other results than before the restart.
+    /// The old revisions that transactions in the rest of the log read. They must not be dropped to
+    /// save memory, or those transactions would have other results than before the restart.
     reads: HistoricalReads,
 }
 
@@ -39,18 +43,24 @@ enum LogReplayStage {
     Fitting,
     /// The rest of the log is being scanned for reads of old revisions. Loading and apply wait.
     Scanning,
-    /// The rest of the log has been searched for transactions that read old revisions, and `reads` lists them. All other old revisions may now be dropped to save memory.
+    /// The rest of the log has been searched for transactions that read old revisions, and `reads`
+    /// lists them. All other old revisions may now be dropped to save memory.
     Scanned,
-    /// Old revisions were dropped to save memory. A matching compaction must still be proposed, so that the log yields the same store.
+    /// Old revisions were dropped to save memory. A matching compaction must still be proposed, so
+    /// that the log yields the same store.
     Dropped,
-    /// The compaction that matches the dropped revisions was proposed, as the entry at index `last`. The replay ends once that is applied.
+    /// The compaction that matches the dropped revisions was proposed, as the entry at index
+    /// `last`. The replay ends once that is applied.
     Logged,
 }
 
 impl<R> StoreApplier<R> {
-    /// Allows the store to drop old revisions while it replays the log at startup, if they would exceed the memory limit. Only a sole voter may do so, because only it can be sure that the matching compaction will be the next command in the log.
+    /// Allows the store to drop old revisions while it replays the log at startup, if they would
+    /// exceed the memory limit. Only a sole voter may do so, because only it can be sure that the
+    /// matching compaction will be the next command in the log.
     pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &ReplicaConfig) {
-        // Servers that were restored from a backup compare the hashes of their stores to check that they have the same data. So they must not drop old revisions.
+        // Servers that were restored from a backup compare the hashes of their stores to check that
+        // they have the same data. So they must not drop old revisions.
         if raft.is_sole_voter() && config.start.restored.is_none() {
             let last = raft.summary().last.index;
             let reads = HistoricalReads::default();
@@ -70,7 +80,9 @@ impl<R> StoreApplier<R> {
         self.replay.as_ref().is_some_and(|replay| replay.stage == LogReplayStage::Scanning)
     }
 
-    /// Returns whether the startup replay has dropped old revisions to save memory, and the matching compaction entry is not applied yet. The store then differs from what the log alone would yield.
+    /// Returns whether the startup replay has dropped old revisions to save memory, and the
+    /// matching compaction entry is not applied yet. The store then differs from what the log alone
+    /// would yield.
     pub(super) fn is_ahead_of_log(&self) -> bool {
         self.replay.as_ref().is_some_and(|replay| {
             matches!(replay.stage, LogReplayStage::Dropped | LogReplayStage::Logged)
@@ -130,7 +142,9 @@ impl<R> StoreApplier<R> {
         if next <= replay.last { Some(next) } else { None }
     }
 
-    /// Ends the log replay at startup once all recovered entries are applied. If the replay has dropped old revisions to save memory, first proposes a compaction of those revisions, so that the log yields the same store.
+    /// Ends the log replay at startup once all recovered entries are applied. If the replay has
+    /// dropped old revisions to save memory, first proposes a compaction of those revisions, so
+    /// that the log yields the same store.
     pub(crate) fn end_replay(&mut self, cx: &mut ReplicaContext<'_, R>) {
         let Some(replay) = self.replay.as_mut().filter(|active| self.applied.index >= active.last)
         else {
@@ -152,7 +166,9 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Returns true, once, when the store fits into its memory limit again after the data loaded from disk has exceeded it. The caller must then take a snapshot, or the next start would load the same excess data again.
+    /// Returns true, once, when the store fits into its memory limit again after the data loaded
+    /// from disk has exceeded it. The caller must then take a snapshot, or the next start would
+    /// load the same excess data again.
     pub(crate) fn take_has_shrunk(
         &mut self,
         capacity: &CapacityMonitor,

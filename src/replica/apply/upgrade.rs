@@ -46,16 +46,21 @@ pub(super) struct FormatUpgrade {
     /// The term in which this server leads, and the time since which all members run the new
     /// release.
     upgraded_since: Option<(Term, u64)>,
-    /// The newest data format to which this server has proposed to upgrade the store. The upgrade command may still be queued, and not in the log yet.
+    /// The newest data format to which this server has proposed to upgrade the store. The upgrade
+    /// command may still be queued, and not in the log yet.
     proposed: StoreFormat,
 }
 
-/// A round of messages that checks, before a rolling upgrade is finalized, that no member was rolled back. A member reports its supported data format only when it connects, so a reply shows that the process which made that report still runs.
+/// A round of messages that checks, before a rolling upgrade is finalized, that no member was
+/// rolled back. A member reports its supported data format only when it connects, so a reply shows
+/// that the process which made that report still runs.
 #[derive(Debug)]
 struct UpgradePoll {
-    /// A random number that is sent to each member and echoed in its reply, so that replies to earlier polls are ignored.
+    /// A random number that is sent to each member and echoed in its reply, so that replies to
+    /// earlier polls are ignored.
     number: u64,
-    /// The time at which the replies become too old to show that the members still run the new release. The members are then asked again.
+    /// The time at which the replies become too old to show that the members still run the new
+    /// release. The members are then asked again.
     ends_ms: u64,
     replied: BTreeSet<NodeId>,
 }
@@ -65,7 +70,8 @@ struct UpgradePoll {
 pub enum FinalizeStatus {
     /// These members run an older release.
     OlderMembers(Vec<NodeId>),
-    /// These members have not replied yet to the message that checks that they are running, and were not rolled back to an older release.
+    /// These members have not replied yet to the message that checks that they are running, and
+    /// were not rolled back to an older release.
     AwaitingReplies(Vec<NodeId>),
     /// No leader is known.
     Leaderless,
@@ -123,7 +129,9 @@ impl<R> StoreApplier<R> {
         FinalizeStatus::Requested
     }
 
-    /// Proposes the upgrades of the data format that need no finalization. A new, empty cluster gets the latest format if all its members support that. Any other store gets [`StoreFormat::AUTOMATIC`], which every member supports.
+    /// Proposes the upgrades of the data format that need no finalization. A new, empty cluster
+    /// gets the latest format if all its members support that. Any other store gets
+    /// [`StoreFormat::AUTOMATIC`], which every member supports.
     pub(super) fn raise_old_format(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -135,7 +143,9 @@ impl<R> StoreApplier<R> {
         let oldest_format = members.map(|id| cx.peers.format_of(id)).fold(Some(latest), Ord::min);
         let is_new = self.store.revision() == Revision(0);
 
-        // A new cluster gets the latest data format only if all members support it, and a member reports that when it connects. So wait briefly for initial members that have not connected yet.
+        // A new cluster gets the latest data format only if all members support it, and a member
+        // reports that when it connects. So wait briefly for initial members that have not
+        // connected yet.
         let connects_until_ms =
             cx.leadership.since_ms + POLL_VALIDITY_MS.max(cx.raft.timing().settle_ms());
         if is_new && oldest_format.is_none() && now_ms < connects_until_ms {
@@ -161,7 +171,9 @@ impl<R> StoreApplier<R> {
         self.upgrade.proposed
     }
 
-    /// Finalizes a rolling upgrade automatically, once this leader has seen all members run the new release for `finish_upgrade_after_ms`. That raises the store to the latest data format, after which a rollback is impossible.
+    /// Finalizes a rolling upgrade automatically, once this leader has seen all members run the new
+    /// release for `finish_upgrade_after_ms`. That raises the store to the latest data format,
+    /// after which a rollback is impossible.
     pub(super) fn finalize_upgrade_if_due(
         &mut self,
         requests: &mut PendingRequests<R>,
@@ -198,7 +210,10 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Handles a new connection from a peer that supports data formats up to `latest`. The peer may have been rolled back, so its earlier confirmation that it runs the new release is discarded. If a member's format is older than this server's, the timer for finalizing the upgrade restarts.
+    /// Handles a new connection from a peer that supports data formats up to `latest`. The peer may
+    /// have been rolled back, so its earlier confirmation that it runs the new release is
+    /// discarded. If a member's format is older than this server's, the timer for finalizing the
+    /// upgrade restarts.
     pub(crate) fn format_received(
         &mut self,
         peer: NodeId,
@@ -211,14 +226,17 @@ impl<R> StoreApplier<R> {
         }
     }
 
-    /// Discards a peer's confirmation that it runs the new release, because its process may have ended. It must confirm again before the rolling upgrade can be finalized.
+    /// Discards a peer's confirmation that it runs the new release, because its process may have
+    /// ended. It must confirm again before the rolling upgrade can be finalized.
     pub(crate) fn forget_reply(&mut self, peer: NodeId) {
         if let Some(poll) = &mut self.upgrade.poll {
             poll.replied.remove(&peer);
         }
     }
 
-    /// Returns the other members that have not confirmed recently that they still run the new release. A rolling upgrade is finalized only once there are none. Sends the request for that confirmation, unless a recent one is still valid.
+    /// Returns the other members that have not confirmed recently that they still run the new
+    /// release. A rolling upgrade is finalized only once there are none. Sends the request for that
+    /// confirmation, unless a recent one is still valid.
     fn poll_members(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) -> Vec<NodeId> {
         let recent = self.upgrade.poll.take().filter(|poll| now_ms < poll.ends_ms);
         let poll = recent.unwrap_or_else(|| {
@@ -242,7 +260,8 @@ impl<R> StoreApplier<R> {
         silent
     }
 
-    /// Records a member's confirmation that it still runs the new release. A reply whose `number` is not that of the current request is ignored.
+    /// Records a member's confirmation that it still runs the new release. A reply whose `number`
+    /// is not that of the current request is ignored.
     pub(crate) fn poll_replied(&mut self, from: NodeId, number: u64) {
         if let Some(poll) = self.upgrade.poll.as_mut().filter(|poll| poll.number == number) {
             poll.replied.insert(from);

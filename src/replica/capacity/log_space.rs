@@ -33,9 +33,13 @@ use crate::replica::peers::PeerTable;
 use crate::store::{Store, has_puts};
 use crate::types::{Command, CommandIter, LeaseCommand, LogSpace, NodeId};
 
-/// On a full disk, the last sixteenth of the last log segment is reserved for large range deletes, so that the store can always be emptied. A delete qualifies if it removes more than the store's key count divided by this number. About a thousand such deletes empty any store.
+/// On a full disk, the last sixteenth of the last log segment is reserved for large range deletes,
+/// so that the store can always be emptied. A delete qualifies if it removes more than the store's
+/// key count divided by this number. About a thousand such deletes empty any store.
 const RESERVE_SHARE: usize = 64;
-/// The largest encoded size of a range delete that may use the last bytes of the log on a full disk, which are reserved for emptying the store. It also limits the other writes that may be in flight at that time.
+/// The largest encoded size of a range delete that may use the last bytes of the log on a full
+/// disk, which are reserved for emptying the store. It also limits the other writes that may be in
+/// flight at that time.
 const RESERVE_BYTES: usize = 1 << 10;
 
 /// A view of the free log space of the members: this server's own, and what its peers have
@@ -62,7 +66,9 @@ impl<'a> ClusterLogSpace<'a> {
     /// `pending_bytes` is the size of the uncommitted writes.
     pub(crate) fn must_reject(&self, needed: LogSpace, pending_bytes: usize) -> bool {
         match needed {
-            // On a full disk, the last bytes of the log are reserved for deletes of large key ranges. Accept such a delete only while few other writes are in flight. Those writes may delete the same keys, and the reserved bytes would then be wasted.
+            // On a full disk, the last bytes of the log are reserved for deletes of large key
+            // ranges. Accept such a delete only while few other writes are in flight. Those writes
+            // may delete the same keys, and the reserved bytes would then be wasted.
             LogSpace::ReserveOnly => {
                 self.lacks(LogSpace::DeletesOnly) && pending_bytes > RESERVE_BYTES
             }
@@ -122,7 +128,8 @@ impl CapacityMonitor {
                     cluster_space.space_of(leader) >= LogSpace::Low
                         && !self.leader_alarms(cluster_space.leadership).disk
                 }
-                // Without a leader, this server cannot tell how full the other members' disks are. Assume that they have space, so that clients try them.
+                // Without a leader, this server cannot tell how full the other members' disks are.
+                // Assume that they have space, so that clients try them.
                 None => true,
             }
     }
@@ -146,7 +153,10 @@ impl CapacityMonitor {
         }
 
         self.report_space_at_ms = now_ms + REPORT_INTERVAL_MS;
-        // A leader normally transfers leadership as soon as its disk is low on space. A new leader has no disk reports from its followers yet, so it transfers only if its log has no space for puts at all. Otherwise members with equally full disks would pass the leadership around.
+        // A leader normally transfers leadership as soon as its disk is low on space. A new leader
+        // has no disk reports from its followers yet, so it transfers only if its log has no space
+        // for puts at all. Otherwise members with equally full disks would pass the leadership
+        // around.
         let has_reports = now_ms >= cx.leadership.since_ms + 2 * REPORT_INTERVAL_MS;
         let wanted = if has_reports { LogSpace::Enough } else { LogSpace::Low };
         match cx.leadership.leader {
@@ -154,7 +164,8 @@ impl CapacityMonitor {
                 cx.output.send(leader, PeerMessage::LogSpace(log_space));
             }
             Some(_) if cx.leadership.is_local() && log_space < wanted => {
-                // The leadership transfer fails if another is in progress, or if no other voter has disk space. Ignore that, because it is retried after `REPORT_INTERVAL_MS`.
+                // The leadership transfer fails if another is in progress, or if no other voter has
+                // disk space. Ignore that, because it is retried after `REPORT_INTERVAL_MS`.
                 let _ = cx.raft.transfer_leadership(None, LeaderHealth::SlowDisk, now_ms);
             }
             Some(_) | None => {}

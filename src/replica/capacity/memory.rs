@@ -45,7 +45,8 @@ const LAST_RESORT_MS: u64 = 500;
 /// Puts fail instead of waiting once the memory has been full for this long with nothing being
 /// freed.
 const EXHAUSTED_MS: u64 = 2_000;
-/// The memory that a server under load needs even if its store is empty, for the program and its buffers.
+/// The memory that a server under load needs even if its store is empty, for the program and its
+/// buffers.
 pub(crate) const BASE_BYTES: usize = 32 << 20;
 
 /// The used memory in relation to its limit.
@@ -65,14 +66,16 @@ pub(crate) enum MemoryPressure {
 pub(crate) struct MemoryUsage {
     /// The memory of the store and the in-memory log.
     own_bytes: usize,
-    /// The extra memory that a delete of all keys would need for its tombstones. Part of it counts as used, so that emptying a full store cannot get the process killed.
+    /// The extra memory that a delete of all keys would need for its tombstones. Part of it counts
+    /// as used, so that emptying a full store cannot get the process killed.
     delete_bytes: usize,
     /// The store is being loaded from a snapshot.
     is_loading: bool,
 }
 
 impl MemoryUsage {
-    /// Measures the memory of the store and of the in-memory Raft log. `is_loading` is false; `with_loading` sets it while a snapshot is being loaded.
+    /// Measures the memory of the store and of the in-memory Raft log. `is_loading` is false;
+    /// `with_loading` sets it while a snapshot is being loaded.
     pub(crate) fn of(store: &Store, raft: &Raft) -> MemoryUsage {
         let own_bytes = store.memory_bytes() + raft.memory_bytes();
         MemoryUsage { own_bytes, delete_bytes: store.delete_all_bytes(), is_loading: false }
@@ -86,7 +89,10 @@ impl MemoryUsage {
         self.own_bytes
     }
 
-    /// Returns the size with which unapplied writes count against the free memory. `len_bytes` is their encoded size, and `copied_bytes` the size of the existing values that they may copy (puts with `ignore_value`). Only a quarter of the latter counts, because the memory check multiplies the result by `WRITE_AMPLIFICATION`, which is too high for a copied value.
+    /// Returns the size with which unapplied writes count against the free memory. `len_bytes` is
+    /// their encoded size, and `copied_bytes` the size of the existing values that they may copy
+    /// (puts with `ignore_value`). Only a quarter of the latter counts, because the memory check
+    /// multiplies the result by `WRITE_AMPLIFICATION`, which is too high for a copied value.
     pub(crate) fn pending_bytes(len_bytes: usize, copied_bytes: usize) -> usize {
         len_bytes + copied_bytes / (WRITE_AMPLIFICATION / 2)
     }
@@ -100,11 +106,15 @@ pub(super) struct MemoryState {
     other_bytes: usize,
     /// The most memory that a running snapshot or backup keeps from being freed, on any member.
     pinned_bytes: usize,
-    /// The last time at which the memory was below its limit, or background work was freeing some. `stuck_ms` counts from here.
+    /// The last time at which the memory was below its limit, or background work was freeing some.
+    /// `stuck_ms` counts from here.
     relieved_at_ms: u64,
-    /// How long the memory has been above its limit with no background work freeing any. As this grows, slow reads are cancelled, then all history is compacted, and finally puts fail instead of waiting.
+    /// How long the memory has been above its limit with no background work freeing any. As this
+    /// grows, slow reads are cancelled, then all history is compacted, and finally puts fail
+    /// instead of waiting.
     stuck_ms: u64,
-    /// The value of `Store::freed_bytes` when the last defragmentation began. The next one is worthwhile only after the store has freed enough beyond that.
+    /// The value of `Store::freed_bytes` when the last defragmentation began. The next one is
+    /// worthwhile only after the store has freed enough beyond that.
     defragmented_bytes: usize,
 }
 
@@ -118,7 +128,9 @@ impl MemoryState {
         &self,
         MemoryUsage { own_bytes, delete_bytes, is_loading }: MemoryUsage,
     ) -> usize {
-        // While the store and the log take under 1/16 of the limit, ignore the rest of the process's memory, such as code and buffers. Otherwise a nearly empty store could reject puts, and no delete could fix that.
+        // While the store and the log take under 1/16 of the limit, ignore the rest of the
+        // process's memory, such as code and buffers. Otherwise a nearly empty store could reject
+        // puts, and no delete could fix that.
         let is_small = own_bytes < self.sixteenths(1) && !is_loading;
         own_bytes + self.reserved_bytes(delete_bytes) + if is_small { 0 } else { self.other_bytes }
     }
@@ -128,7 +140,9 @@ impl MemoryState {
         store.present_bytes() + self.reserved_bytes(store.delete_all_bytes())
     }
 
-    /// Returns the memory to keep free for a delete whose tombstones need `delete_bytes`. The process may exceed its memory limit by 1/8, so only the amount beyond that eighth is reserved.
+    /// Returns the memory to keep free for a delete whose tombstones need `delete_bytes`. The
+    /// process may exceed its memory limit by 1/8, so only the amount beyond that eighth is
+    /// reserved.
     fn reserved_bytes(&self, delete_bytes: usize) -> usize {
         delete_bytes.saturating_sub(self.sixteenths(2))
     }
@@ -217,13 +231,18 @@ impl CapacityMonitor {
             return 0;
         }
 
-        // The memory outside the store reduces the space for the history by at most 1/8 of the limit. Much of it is short-lived buffers, and a burst of calls should not cause a large compaction.
+        // The memory outside the store reduces the space for the history by at most 1/8 of the
+        // limit. Much of it is short-lived buffers, and a burst of calls should not cause a large
+        // compaction.
         let taken_bytes = memory.key_bytes(store) + memory.other_bytes.min(memory.sixteenths(2));
         let taken_bytes = taken_bytes + memory.pinned_bytes.saturating_sub(memory.sixteenths(1));
         memory.near_limit_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
     }
 
-    /// Records the largest amount of overwritten values that running snapshots and backups keep in memory on any member. The history is shortened to make space for it. Returns this server's own amount, to be sent to the peers. That is rounded down to 1/64 of the memory limit, so that small changes cause no message.
+    /// Records the largest amount of overwritten values that running snapshots and backups keep in
+    /// memory on any member. The history is shortened to make space for it. Returns this server's
+    /// own amount, to be sent to the peers. That is rounded down to 1/64 of the memory limit, so
+    /// that small changes cause no message.
     pub(crate) fn update_pinned_bytes(&mut self, store: &Store, peers: &PeerTable) -> u64 {
         let reported = peers.connected().filter_map(|id| peers.info_of(id));
         let own_bytes = store.pinned_bytes();
@@ -235,9 +254,13 @@ impl CapacityMonitor {
         (own_bytes / step_bytes * step_bytes) as u64
     }
 
-    /// Reacts to memory pressure with the local measures, which need no Raft entry: cancels slow reads and backups, and decides on defragmentation. Returns whether the caller must start to defragment the store.
+    /// Reacts to memory pressure with the local measures, which need no Raft entry: cancels slow
+    /// reads and backups, and decides on defragmentation. Returns whether the caller must start to
+    /// defragment the store.
     ///
-    /// `is_freeing` says that background work, such as a snapshot, will soon free memory. `is_trimming` says that the store is still freeing compacted history or defragmenting; the result is then false.
+    /// `is_freeing` says that background work, such as a snapshot, will soon free memory.
+    /// `is_trimming` says that the store is still freeing compacted history or defragmenting; the
+    /// result is then false.
     pub(crate) fn relieve_memory(
         &mut self,
         store: &mut Store,
@@ -253,14 +276,19 @@ impl CapacityMonitor {
         }
         memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
 
-        // The memory stays full, or is far above its limit. Cancel the slow reads and backups that keep compacted versions in memory. This happens before all history is compacted at `LAST_RESORT_MS`, because that would affect all clients.
+        // The memory stays full, or is far above its limit. Cancel the slow reads and backups that
+        // keep compacted versions in memory. This happens before all history is compacted at
+        // `LAST_RESORT_MS`, because that would affect all clients.
         if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == MemoryPressure::Exceeded {
             store.cancel_views(ReaderKind::Backup, memory.sixteenths(1) / 8);
         }
 
-        // Freed values leave gaps in the heap, which show up as resident memory outside the store. Defragment once that memory exceeds `gap_bytes`, and the store has freed more than `due_bytes` since the last defragmentation.
+        // Freed values leave gaps in the heap, which show up as resident memory outside the store.
+        // Defragment once that memory exceeds `gap_bytes`, and the store has freed more than
+        // `due_bytes` since the last defragmentation.
         let (gap_bytes, due_bytes) = if pressure == MemoryPressure::Normal {
-            // Far from the memory limit, wait until the freed bytes exceed the live data. Defragmentation then copies fewer bytes than were freed, so its cost is amortized.
+            // Far from the memory limit, wait until the freed bytes exceed the live data.
+            // Defragmentation then copies fewer bytes than were freed, so its cost is amortized.
             (store.memory_bytes() + BASE_BYTES, store.memory_bytes().max(BASE_BYTES))
         } else {
             (memory.sixteenths(if is_stuck { 1 } else { 4 }), memory.sixteenths(1) / 2)

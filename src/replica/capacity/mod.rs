@@ -47,12 +47,16 @@ pub(crate) struct CapacityMonitor {
     rejection: MemoryRejection,
 }
 
-/// Describes the leader's last `MemoryFull` rejection of writes that this follower forwarded. The leader sends that failure both for full memory and for an exceeded quota, so the follower must infer the cause.
+/// Describes the leader's last `MemoryFull` rejection of writes that this follower forwarded. The
+/// leader sends that failure both for full memory and for an exceeded quota, so the follower must
+/// infer the cause.
 #[derive(Clone, Copy, Debug, Default)]
 struct MemoryRejection {
-    /// Until this time, the follower assumes that the leader's memory or quota is still full, and does not forward the puts that the leader would reject.
+    /// Until this time, the follower assumes that the leader's memory or quota is still full, and
+    /// does not forward the puts that the leader would reject.
     until_ms: u64,
-    /// Set if the rejected writes would have added a key or enlarged a value. The quota rejects only such writes, so otherwise the cause was the leader's memory.
+    /// Set if the rejected writes would have added a key or enlarged a value. The quota rejects
+    /// only such writes, so otherwise the cause was the leader's memory.
     has_growth: bool,
 }
 
@@ -98,12 +102,17 @@ impl CapacityMonitor {
         }
     }
 
-    /// Records that the leader has rejected forwarded writes for lack of memory or quota, so that this follower holds such writes back until `until_ms`. `has_growth` says whether they would have enlarged the store; only then can the quota be the cause.
+    /// Records that the leader has rejected forwarded writes for lack of memory or quota, so that
+    /// this follower holds such writes back until `until_ms`. `has_growth` says whether they would
+    /// have enlarged the store; only then can the quota be the cause.
     pub(crate) fn leader_rejected(&mut self, has_growth: bool, until_ms: u64) {
         self.rejection = MemoryRejection { until_ms, has_growth };
     }
 
-    /// Returns whether the leader's last `MemoryFull` rejection of forwarded writes was caused by its quota rather than by its memory. In that case, puts that do not enlarge the store may still be forwarded. The leader's quota alarm may arrive after the rejection, so the result is not cached.
+    /// Returns whether the leader's last `MemoryFull` rejection of forwarded writes was caused by
+    /// its quota rather than by its memory. In that case, puts that do not enlarge the store may
+    /// still be forwarded. The leader's quota alarm may arrive after the rejection, so the result
+    /// is not cached.
     fn is_rejected_by_quota(&self) -> bool {
         self.rejection.has_growth && self.received_alarms.is_some_and(|(alarms, _)| alarms.quota)
     }

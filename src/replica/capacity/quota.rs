@@ -23,7 +23,8 @@ use crate::replica::context::LeadershipView;
 use crate::store::Store;
 use crate::types::{Command, CommandIter, QuotaState};
 
-/// The operator's limit on the total size of keys and values (`quota-bytes`), and whether it is enforced. A store that starts above the limit is exempt until it has been within it once.
+/// The operator's limit on the total size of keys and values (`quota-bytes`), and whether it is
+/// enforced. A store that starts above the limit is exempt until it has been within it once.
 #[derive(Debug)]
 pub(super) struct SizeQuota {
     bytes: Option<usize>,
@@ -67,10 +68,14 @@ impl CapacityMonitor {
         self.would_exceed_quota(store, pending_bytes) && !self.would_exceed_quota(store, 0)
     }
 
-    /// Starts to enforce `quota-bytes` once the store is within it. Until then the quota rejects nothing, because a store may be far above a newly set quota. The store must have caught up with the leader, and no entry may be partly applied.
+    /// Starts to enforce `quota-bytes` once the store is within it. Until then the quota rejects
+    /// nothing, because a store may be far above a newly set quota. The store must have caught up
+    /// with the leader, and no entry may be partly applied.
     pub(crate) fn check_quota(&mut self, store: &Store, leadership: &LeadershipView) {
         let SizeQuota { bytes: Some(quota_bytes), state } = self.quota else { return };
-        // A quota normally takes effect once the store has been within it. A member that joins a cluster which is already over its quota never sees that, so it also enforces the quota when the leader reports its quota alarm.
+        // A quota normally takes effect once the store has been within it. A member that joins a
+        // cluster which is already over its quota never sees that, so it also enforces the quota
+        // when the leader reports its quota alarm.
         let is_enforced = state == QuotaState::Enforced
             || store.payload_bytes() <= quota_bytes
             || self.leader_alarms(leadership).quota;

@@ -15,7 +15,9 @@ pub enum InitialState {
     New,
     /// The operator has stated that the cluster already exists.
     Existing,
-    /// Neither `--initial-cluster-state` nor `--initial-cluster` is given. Either the server is a new single-member cluster, or a deployment tool has dropped those flags. So it does not create a cluster if an earlier start was told to join one.
+    /// Neither `--initial-cluster-state` nor `--initial-cluster` is given. Either the server is a
+    /// new single-member cluster, or a deployment tool has dropped those flags. So it does not
+    /// create a cluster if an earlier start was told to join one.
     Omitted,
 }
 
@@ -26,9 +28,12 @@ pub struct HistoryPolicy {
     pub ms: u64,
     /// If set, this many of the latest revisions are kept, instead of keeping history by age.
     pub revisions: Option<u64>,
-    /// The newest history up to this size is exempt from automatic compaction by age or revision count.
+    /// The newest history up to this size is exempt from automatic compaction by age or revision
+    /// count.
     pub min_bytes: usize,
-    /// Raises the size limit of the history of old key versions, normally a quarter of the memory limit, up to this many bytes. It applies only as far as the current keys leave that memory unused.
+    /// Raises the size limit of the history of old key versions, normally a quarter of the memory
+    /// limit, up to this many bytes. It applies only as far as the current keys leave that memory
+    /// unused.
     pub spare_bytes: usize,
 }
 
@@ -44,7 +49,9 @@ pub struct MemberSettings {
     pub advertise_rpc_addr: String,
     /// The gossip addresses (`host:port`) of members to join through. May include this server.
     pub start_join_addrs: Vec<String>,
-    /// If set, a new member keeps its files in `member/mokv` below its data directory, where etcd's tools delete and move them as they would etcd's own. It is set when the server is started with etcd's command line (`mokv etcd`).
+    /// If set, a new member keeps its files in `member/mokv` below its data directory, where etcd's
+    /// tools delete and move them as they would etcd's own. It is set when the server is started
+    /// with etcd's command line (`mokv etcd`).
     pub has_data_in_member: bool,
     /// If set, the server bootstraps a cluster once every seed has responded that it has none,
     /// unless the data directory has belonged to a cluster before.
@@ -55,9 +62,13 @@ pub struct MemberSettings {
     /// Like `bootstrap`, but this many servers with the same setting, including this one, bootstrap
     /// together. 0 disables it.
     pub bootstrap_expect: usize,
-    /// The cluster size that a server expects after its data was restored from a backup. It creates the new cluster once a majority of this many servers is present. With 0, `bootstrap_expect` is used instead.
+    /// The cluster size that a server expects after its data was restored from a backup. It creates
+    /// the new cluster once a majority of this many servers is present. With 0, `bootstrap_expect`
+    /// is used instead.
     pub restore_expect: usize,
-    /// If set, a server that was removed through etcd's `MemberRemove` stays out of the cluster, instead of joining again as a new server at its next start. It is set when the server is started with etcd's command line (`mokv etcd`).
+    /// If set, a server that was removed through etcd's `MemberRemove` stays out of the cluster,
+    /// instead of joining again as a new server at its next start. It is set when the server is
+    /// started with etcd's command line (`mokv etcd`).
     pub is_managed: bool,
     /// Creates a new cluster from this member's data, without the other members.
     pub force_new_cluster: bool,

@@ -22,9 +22,11 @@ pub enum BootstrapPolicy {
     Never,
     /// The server bootstraps a cluster alone, once all its seeds have responded.
     Alone,
-    /// This many servers, including this one, must be present to create a cluster together. If this server's data was restored from a backup, a majority of that number is enough.
+    /// This many servers, including this one, must be present to create a cluster together. If this
+    /// server's data was restored from a backup, a majority of that number is enough.
     Together(usize),
-    /// The settings list this many initial members, including this server. The cluster is created once a majority of them is present.
+    /// The settings list this many initial members, including this server. The cluster is created
+    /// once a majority of them is present.
     Majority(usize),
 }
 
@@ -50,7 +52,9 @@ pub struct MembershipPolicy {
     /// If set, an empty server joins only a cluster that expects it, or whose voters are among its
     /// seeds.
     pub confirm_joins: bool,
-    /// If set, the leader admits any server that asks to join. Otherwise, while access control is on, it admits only servers that it expects, such as those added with `mokv member add`, because a member can read all keys.
+    /// If set, the leader admits any server that asks to join. Otherwise, while access control is
+    /// on, it admits only servers that it expects, such as those added with `mokv member add`,
+    /// because a member can read all keys.
     pub open_joins: bool,
 }
 
@@ -80,11 +84,16 @@ pub enum AddressLocality {
     /// The address belongs to the machine.
     #[default]
     Local,
-    /// It is unknown whether the advertised address belongs to this machine. Its host name does not resolve, or resolves only to 127.0.1.1, to which Debian maps a machine's own name on every clone of that machine too.
+    /// It is unknown whether the advertised address belongs to this machine. Its host name does not
+    /// resolve, or resolves only to 127.0.1.1, to which Debian maps a machine's own name on every
+    /// clone of that machine too.
     Unknown,
-    /// The operator has configured an advertised address that this machine does not have. Either the server is behind NAT, or it was moved and the setting is outdated.
+    /// The operator has configured an advertised address that this machine does not have. Either
+    /// the server is behind NAT, or it was moved and the setting is outdated.
     Foreign,
-    /// This machine does not have the advertised address, which was read from the data directory and not set by the operator. The directory may have been copied from the machine that has that address.
+    /// This machine does not have the advertised address, which was read from the data directory
+    /// and not set by the operator. The directory may have been copied from the machine that has
+    /// that address.
     StoredForeign,
 }
 
@@ -95,11 +104,15 @@ pub enum CopyStatus {
     /// Nothing suggests a copy.
     #[default]
     InPlace,
-    /// The server advertises the address that its log records, but cannot verify that this machine has that address, and has no join addresses configured. Either it is behind NAT, or both its data directory and its settings were copied from another member.
+    /// The server advertises the address that its log records, but cannot verify that this machine
+    /// has that address, and has no join addresses configured. Either it is behind NAT, or both its
+    /// data directory and its settings were copied from another member.
     Unproven,
     /// The server has another address or machine than its log records. It was moved or copied.
     Moved,
-    /// The server runs at another address or on another machine than its log records, but `confirm-moves` is off. It therefore assumes that its data directory was moved rather than copied, and dials the members in its log.
+    /// The server runs at another address or on another machine than its log records, but
+    /// `confirm-moves` is off. It therefore assumes that its data directory was moved rather than
+    /// copied, and dials the members in its log.
     Accepted,
 }
 
@@ -138,7 +151,9 @@ pub struct ReplicaConfig {
     /// The seed of the store's hash table. While it is secret, clients cannot cause hash
     /// collisions.
     pub hash_seed: u64,
-    /// If set, the store records the [changes](crate::store::PublishedChanges) that applied entries make. Other threads serve clients from their own copies of the keys, and need those changes to keep them up to date.
+    /// If set, the store records the [changes](crate::store::PublishedChanges) that applied entries
+    /// make. Other threads serve clients from their own copies of the keys, and need those changes
+    /// to keep them up to date.
     pub publishes_changes: bool,
 }
 
@@ -147,14 +162,17 @@ pub struct ReplicaConfig {
 pub struct StartFacts {
     /// Says whether the advertised address belongs to this machine.
     pub address_locality: AddressLocality,
-    /// Says whether the data directory may have been copied from a member that still runs. If so, this server must not dial the members in its log.
+    /// Says whether the data directory may have been copied from a member that still runs. If so,
+    /// this server must not dial the members in its log.
     pub copy_status: CopyStatus,
     /// The reason why this data directory must not bootstrap an empty cluster, regardless of the
     /// settings.
     pub bootstrap_ban: Option<ClusterWaitReason>,
     /// Set if this process has restarted to rejoin a cluster that removed it for being unreachable.
     pub rejoins: Option<RejoinPlan>,
-    /// Set if the server has moved its corrupt files aside, and is fetching the data from its peers again. The corrupt files are deleted once it has caught up ([`Healed`](super::ReplicaAction::Healed)).
+    /// Set if the server has moved its corrupt files aside, and is fetching the data from its peers
+    /// again. The corrupt files are deleted once it has caught up
+    /// ([`Healed`](super::ReplicaAction::Healed)).
     pub is_healing: bool,
     /// Set if the data was restored from a backup, and belongs to no cluster yet.
     pub restored: Option<RestoreRecord>,
@@ -169,14 +187,18 @@ pub struct StartFacts {
 pub struct ReplicaTuning {
     /// The rules for taking snapshots.
     pub snapshots: SnapshotPolicy,
-    /// The upper limit on the bytes of writes that one of the gRPC service's write queues may have outstanding in the replica. Flow control usually allows less. Further writes wait in the service, where they can be dropped if their clients give up.
+    /// The upper limit on the bytes of writes that one of the gRPC service's write queues may have
+    /// outstanding in the replica. Flow control usually allows less. Further writes wait in the
+    /// service, where they can be dropped if their clients give up.
     pub max_share_bytes: usize,
     /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond.
     /// At least 1.
     pub apply_work: u64,
     /// The least number of compacted versions that the store frees in one step of background work.
     pub trim_steps: usize,
-    /// The most key ranges in which the store remembers compacted deletes. Those ranges show whether a watch that resumes below the compacted revision has missed a delete. At this limit, ranges are merged.
+    /// The most key ranges in which the store remembers compacted deletes. Those ranges show
+    /// whether a watch that resumes below the compacted revision has missed a delete. At this
+    /// limit, ranges are merged.
     pub summary_ranges: usize,
     /// The sequence number of this server's release, by which peers detect a release that is too
     /// old.
@@ -193,7 +215,8 @@ impl Default for ReplicaTuning {
         ReplicaTuning {
             snapshots: SnapshotPolicy::default(),
             max_share_bytes: MAX_WINDOW_BYTES,
-            // With these limits, applying entries blocks the event loop for a few milliseconds at a time, and freeing compacted versions for a fraction of a millisecond.
+            // With these limits, applying entries blocks the event loop for a few milliseconds at a
+            // time, and freeing compacted versions for a fraction of a millisecond.
             apply_work: 4 << 10,
             trim_steps: 128,
             summary_ranges: SUMMARY_RANGES,
@@ -314,19 +337,23 @@ pub struct RejoinPlan {
 pub struct RestoreRecord {
     /// The node id of the server into whose data directory the backup was restored.
     pub node: u64,
-    /// A hash that identifies the restored backup. Servers compare it, so that they do not form a cluster from different backups.
+    /// A hash that identifies the restored backup. Servers compare it, so that they do not form a
+    /// cluster from different backups.
     pub origin: u64,
     /// The size of the backup.
     pub bytes: u64,
-    /// The number of members that the operator listed for the new cluster when restoring the backup, or 0 if no list was given.
+    /// The number of members that the operator listed for the new cluster when restoring the
+    /// backup, or 0 if no list was given.
     pub listed: usize,
-    /// The peer addresses of the other members that the operator listed for the new cluster when restoring the backup.
+    /// The peer addresses of the other members that the operator listed for the new cluster when
+    /// restoring the backup.
     pub others: Vec<String>,
     /// For a migration from etcd, the member id of the frozen etcd that the data comes from;
     /// otherwise 0.
     #[serde(default)]
     pub etcd_id: u64,
-    /// Set if the server was started with `force-new-cluster`. It then creates a cluster from the restored data alone, without waiting for a majority of the expected servers.
+    /// Set if the server was started with `force-new-cluster`. It then creates a cluster from the
+    /// restored data alone, without waiting for a majority of the expected servers.
     #[serde(skip)]
     pub is_forced: bool,
 }

@@ -23,28 +23,38 @@ use crate::types::Index;
 /// fires.
 const DELAY_MS: u64 = 65;
 
-/// Schedules the writes of the end mark: a separate file that records how far the log reaches, so that recovery can tell a lost log tail from a torn write.
+/// Schedules the writes of the end mark: a separate file that records how far the log reaches, so
+/// that recovery can tell a lost log tail from a torn write.
 #[derive(Debug, Default)]
 pub(super) struct EndMarkSchedule {
-    /// The time at which the file that records the end of the log is rewritten, or `None` if no rewrite is scheduled. The delay lets one rewrite cover several log writes.
+    /// The time at which the file that records the end of the log is rewritten, or `None` if no
+    /// rewrite is scheduled. The delay lets one rewrite cover several log writes.
     due_ms: Option<u64>,
-    /// The index of an entry that this server has acknowledged to the leader, but that its log has lost to corruption. Once set, the log accepts no more writes, and the server stops after recording the loss on disk.
+    /// The index of an entry that this server has acknowledged to the leader, but that its log has
+    /// lost to corruption. Once set, the log accepts no more writes, and the server stops after
+    /// recording the loss on disk.
     lost: Option<Index>,
 }
 
 impl ReplicaPersistence {
-    /// Returns whether log writes and their acknowledgements must wait for the end mark, the file that records how far the log reaches. They wait after the first write to a new segment, whose loss recovery could not detect otherwise, and during a shutdown. After entries were lost, they wait forever.
+    /// Returns whether log writes and their acknowledgements must wait for the end mark, the file
+    /// that records how far the log reaches. They wait after the first write to a new segment,
+    /// whose loss recovery could not detect otherwise, and during a shutdown. After entries were
+    /// lost, they wait forever.
     pub(super) fn awaits_mark(&self, is_stopping: bool) -> bool {
         let is_urgent = !self.storage.is_segment_marked() || is_stopping;
         self.end_mark.lost.is_some() || is_urgent && self.is_mark_pending()
     }
 
-    /// Returns whether the end mark, the file that records how far the log reaches, is outdated and will be rewritten soon. Returns false while a full disk blocks that write, so that neither the log nor a shutdown waits for it.
+    /// Returns whether the end mark, the file that records how far the log reaches, is outdated and
+    /// will be rewritten soon. Returns false while a full disk blocks that write, so that neither
+    /// the log nor a shutdown waits for it.
     pub(crate) fn is_mark_pending(&self) -> bool {
         !self.storage.is_end_marked() && !self.queues.waits_for_space(DiskQueue::EndMark)
     }
 
-    /// Rewrites the end mark, the file that records how far the log reaches, if that is due. If the log has lost acknowledged entries, stops the server once that file records the loss.
+    /// Rewrites the end mark, the file that records how far the log reaches, if that is due. If the
+    /// log has lost acknowledged entries, stops the server once that file records the loss.
     pub(crate) fn write_mark_if_due<R>(
         &mut self,
         is_stopping: bool,

@@ -28,7 +28,9 @@ impl ReplicaPersistence {
         now_ms: u64,
     ) {
         let Some(extent) = self.storage.find_extent(read.first) else {
-            // No log segment has the entries that a follower needs. That can happen because a corrupt segment is removed as soon as a snapshot covers it. Report an empty read to Raft.
+            // No log segment has the entries that a follower needs. That can happen because a
+            // corrupt segment is removed as soon as a snapshot covers it. Report an empty read to
+            // Raft.
             assert!(read.to != cx.leadership.local, "entry {} is in no segment", read.first);
             return cx.raft.entries_read(read, Vec::new(), now_ms);
         };
@@ -39,7 +41,9 @@ impl ReplicaPersistence {
         cx.output.push(ReplicaAction::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Begins to read the log from index `first` on, to search it for transactions that read old revisions. A starting server that must drop old revisions to fit its memory limit keeps those, so that the transactions replay with the same results (`apply/replay.rs`).
+    /// Begins to read the log from index `first` on, to search it for transactions that read old
+    /// revisions. A starting server that must drop old revisions to fit its memory limit keeps
+    /// those, so that the transactions replay with the same results (`apply/replay.rs`).
     pub(crate) fn read_entries_to_scan<R>(&self, first: Index, output: &mut ReplicaOutput<R>) {
         let extent = self.storage.find_extent(first).expect("no snapshot covers the entry");
         let file = extent.file();

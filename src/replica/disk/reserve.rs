@@ -35,12 +35,16 @@ use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 use crate::replica::report::DiskUse;
 
-/// The disk space to keep free beyond what the log and the next snapshot need, in log segments. Up to two segments are preallocated ahead of the entries, and the third is for deletes and for entries in flight.
+/// The disk space to keep free beyond what the log and the next snapshot need, in log segments. Up
+/// to two segments are preallocated ahead of the entries, and the third is for deletes and for
+/// entries in flight.
 const MARGIN_SEGMENTS: u64 = 3;
 /// A snapshot begins while the log can still grow by the snapshot's size divided by this number.
 /// That space is for the writes that arrive during the snapshot.
 const HEADROOM_DIVISOR: u64 = 4;
-/// Puts may be paused to keep disk space free for a running snapshot. They never are while the log written since that snapshot began is smaller than a log segment divided by this number, so a light load never waits.
+/// Puts may be paused to keep disk space free for a running snapshot. They never are while the log
+/// written since that snapshot began is smaller than a log segment divided by this number, so a
+/// light load never waits.
 const LIGHT_LOAD_DIVISOR: u64 = 4;
 /// The number of recent measurements of the usable disk space that are kept. The largest counts,
 /// because the filesystem frees the blocks of a removed file only gradually.
@@ -56,11 +60,15 @@ pub(super) struct SnapshotReserve {
     /// Recent measurements of the free space plus the size of this server's files. The server's own
     /// writes do not change that sum.
     usable_samples: VecDeque<u64>,
-    /// The free disk space that is withheld from puts when a snapshot begins, and released in proportion to the snapshot's progress. `None` if the snapshot would not fit on the disk anyway, in which case puts never wait for it.
+    /// The free disk space that is withheld from puts when a snapshot begins, and released in
+    /// proportion to the snapshot's progress. `None` if the snapshot would not fit on the disk
+    /// anyway, in which case puts never wait for it.
     paced_bytes: Option<u64>,
-    /// The disk space that the last snapshot and the log took when space was reserved for the running snapshot. It is the baseline for measuring how much the log files have grown since.
+    /// The disk space that the last snapshot and the log took when space was reserved for the
+    /// running snapshot. It is the baseline for measuring how much the log files have grown since.
     essential_bytes: u64,
-    /// The number of consecutive snapshots that failed on a full disk. Above `MAX_RETRIES`, the reservation of disk space for the retry is given up.
+    /// The number of consecutive snapshots that failed on a full disk. Above `MAX_RETRIES`, the
+    /// reservation of disk space for the retry is given up.
     failure_count: u32,
 }
 
@@ -81,7 +89,10 @@ impl ReplicaPersistence {
             return;
         }
 
-        // The disk space that this server can use is the free space plus the size of its own files. Both measures of that size can be too high, so take the lower: `storage` includes writes that are not done yet, and the measurement in `disk_use` includes files of other programs.
+        // The disk space that this server can use is the free space plus the size of its own files.
+        // Both measures of that size can be too high, so take the lower: `storage` includes writes
+        // that are not done yet, and the measurement in `disk_use` includes files of other
+        // programs.
         let own_bytes = self.storage.disk_usage().total_bytes.min(disk_use.data_bytes);
         let usable_samples = &mut self.reserve.usable_samples;
         if usable_samples.len() == MAX_SAMPLES {
@@ -100,14 +111,18 @@ impl ReplicaPersistence {
         !self.reserve.usable_samples.is_empty()
     }
 
-    /// Returns whether the log is about to grow into the disk space that the next snapshot needs. Only a snapshot lets the log be truncated, so one must then be taken quickly.
+    /// Returns whether the log is about to grow into the disk space that the next snapshot needs.
+    /// Only a snapshot lets the log be truncated, so one must then be taken quickly.
     pub(super) fn is_space_tight(&self) -> bool {
         self.slack_bytes().is_some_and(|bytes| bytes < self.wanted_slack_bytes())
     }
 
-    /// Returns whether a snapshot must begin now, because the growing log would soon leave too little disk space for it.
+    /// Returns whether a snapshot must begin now, because the growing log would soon leave too
+    /// little disk space for it.
     pub(super) fn is_snapshot_urgent(&self) -> bool {
-        // Less than one segment of log may lie in a single file, which a snapshot could not free. The snapshot also waits until the older snapshot and the extra preallocated segments (`excess_bytes`) are removed, because it needs their disk space.
+        // Less than one segment of log may lie in a single file, which a snapshot could not free.
+        // The snapshot also waits until the older snapshot and the extra preallocated segments
+        // (`excess_bytes`) are removed, because it needs their disk space.
         self.schedule.log_bytes_since_snapshot() >= self.storage.segment_bytes()
             && self.is_space_tight()
             && self.snapshot_fits()
@@ -141,7 +156,9 @@ impl ReplicaPersistence {
         self.reserve.paced_bytes = self.snapshot_fits().then_some(paced_bytes);
     }
 
-    /// Records that a snapshot has failed on a full disk. Returns whether its disk space stays reserved for a quick retry, which is the case up to `MAX_RETRIES` times if the snapshot should fit.
+    /// Records that a snapshot has failed on a full disk. Returns whether its disk space stays
+    /// reserved for a quick retry, which is the case up to `MAX_RETRIES` times if the snapshot
+    /// should fit.
     pub(super) fn reserve_for_retry(&mut self) -> bool {
         self.reserve.failure_count = self.reserve.failure_count.saturating_add(1);
         let may_retry = self.reserve.failure_count <= MAX_RETRIES && self.snapshot_fits();
@@ -151,7 +168,9 @@ impl ReplicaPersistence {
         may_retry
     }
 
-    /// Returns whether puts must wait, because the log would otherwise take the disk space that the running snapshot needs. `pending_bytes` is the size of the writes that are on their way to the log.
+    /// Returns whether puts must wait, because the log would otherwise take the disk space that the
+    /// running snapshot needs. `pending_bytes` is the size of the writes that are on their way to
+    /// the log.
     pub(crate) fn must_pause_puts(&self, pending_bytes: usize) -> bool {
         if self.writer.is_none() {
             return false;
@@ -165,7 +184,9 @@ impl ReplicaPersistence {
             return false;
         }
 
-        // Let puts use the withheld disk space (`paced_bytes`) in proportion to how much of the snapshot is written. They then wait briefly many times, instead of once until the snapshot ends, which may outlast their deadline.
+        // Let puts use the withheld disk space (`paced_bytes`) in proportion to how much of the
+        // snapshot is written. They then wait briefly many times, instead of once until the
+        // snapshot ends, which may outlast their deadline.
         let snapshot_bytes = self.schedule.store_bytes_at_start.max(1);
         let unwritten_bytes =
             snapshot_bytes.saturating_sub(self.storage.disk_usage().unfinished_bytes);
@@ -174,27 +195,36 @@ impl ReplicaPersistence {
         self.slack_bytes().is_some_and(|bytes| bytes < held_bytes + pending_bytes)
     }
 
-    /// Returns the disk space that would remain free after the log, the last snapshot and the next snapshot are stored. Files that can be removed at any time count as free. Returns `None` if the size of the disk is unknown.
+    /// Returns the disk space that would remain free after the log, the last snapshot and the next
+    /// snapshot are stored. Files that can be removed at any time count as free. Returns `None` if
+    /// the size of the disk is unknown.
     fn slack_bytes(&self) -> Option<u64> {
         let usable_bytes = self.reserve.usable_samples.iter().max()?;
         let space = self.storage.disk_usage();
         let store_bytes = self.schedule.store_bytes();
 
         let needed_bytes = if self.is_snapshotting() {
-            // Leave space for the snapshot after the running one too: both must fit beside the log written since the running one began. For that log, use the larger of its entries' size and the growth of its files, because large entries leave the ends of segments unused.
+            // Leave space for the snapshot after the running one too: both must fit beside the log
+            // written since the running one began. For that log, use the larger of its entries'
+            // size and the growth of its files, because large entries leave the ends of segments
+            // unused.
             let grown_bytes = space.essential_bytes.saturating_sub(self.reserve.essential_bytes);
             let later_bytes =
                 self.schedule.log_bytes_since_snapshot().max(grown_bytes) + store_bytes;
             let running_bytes = self.schedule.store_bytes_at_start.max(space.unfinished_bytes);
             running_bytes + space.essential_bytes.max(later_bytes)
         } else {
-            // The next snapshot is normally as large as this server's store. One that is being received from the leader (`unfinished_bytes`) may already be larger.
+            // The next snapshot is normally as large as this server's store. One that is being
+            // received from the leader (`unfinished_bytes`) may already be larger.
             space.essential_bytes + store_bytes.max(space.unfinished_bytes)
         };
         Some(usable_bytes.saturating_sub(needed_bytes))
     }
 
-    /// Returns the value of `slack_bytes` below which a snapshot should begin. That is a fixed safety margin, plus space for the writes that arrive during the snapshot. The latter is capped at the size of the log since the last snapshot. Otherwise snapshots would follow each other without a pause on a small disk.
+    /// Returns the value of `slack_bytes` below which a snapshot should begin. That is a fixed
+    /// safety margin, plus space for the writes that arrive during the snapshot. The latter is
+    /// capped at the size of the log since the last snapshot. Otherwise snapshots would follow each
+    /// other without a pause on a small disk.
     fn wanted_slack_bytes(&self) -> u64 {
         let headroom_bytes = self.schedule.store_bytes() / HEADROOM_DIVISOR;
         self.margin_bytes() + headroom_bytes.min(self.schedule.log_bytes_since_snapshot())
@@ -204,7 +234,9 @@ impl ReplicaPersistence {
         MARGIN_SEGMENTS * self.storage.segment_bytes()
     }
 
-    /// Returns whether the next snapshot is likely to fit on the disk, which requires that one log segment's worth of space remains beside it. After a snapshot has failed on a full disk, two are required, so that the retry does not fail too.
+    /// Returns whether the next snapshot is likely to fit on the disk, which requires that one log
+    /// segment's worth of space remains beside it. After a snapshot has failed on a full disk, two
+    /// are required, so that the retry does not fail too.
     fn snapshot_fits(&self) -> bool {
         let segments = if self.reserve.failure_count > 0 { 2 } else { 1 };
         self.slack_bytes().is_some_and(|bytes| bytes >= segments * self.storage.segment_bytes())

@@ -27,11 +27,13 @@ pub(super) struct ScrubSchedule {
     pass: ScrubPass,
     /// The time at which the last pass over all files began.
     began_ms: u64,
-    /// Set if the verification of all files should begin now, without waiting for the periodic check. That happens when a snapshot is about to be sent to a follower.
+    /// Set if the verification of all files should begin now, without waiting for the periodic
+    /// check. That happens when a snapshot is about to be sent to a follower.
     pub(super) is_requested: bool,
     /// The earliest time of the next read; `u64::MAX` while one is in flight.
     read_at_ms: u64,
-    /// Set from the discovery of a corrupt file until its repair is logged. Meanwhile, no new verification of all files begins.
+    /// Set from the discovery of a corrupt file until its repair is logged. Meanwhile, no new
+    /// verification of all files begins.
     is_repairing: bool,
 }
 
@@ -49,7 +51,9 @@ impl ScrubSchedule {
 }
 
 impl ReplicaPersistence {
-    /// Drives the background verification of the log and snapshot files. Queues the next repair step if a file is corrupt, starts to verify all files if that is due, and issues the next read.
+    /// Drives the background verification of the log and snapshot files. Queues the next repair
+    /// step if a file is corrupt, starts to verify all files if that is due, and issues the next
+    /// read.
     pub(crate) fn scrub_files<R>(
         &mut self,
         config: &ReplicaConfig,
@@ -67,7 +71,8 @@ impl ReplicaPersistence {
 
         let is_due =
             self.scrubbing.is_requested || config.is_check_due(self.scrubbing.began_ms, now_ms);
-        // Do not start to verify the files during a repair, which may replace a snapshot while it is being read.
+        // Do not start to verify the files during a repair, which may replace a snapshot while it
+        // is being read.
         if is_due
             && !self.scrubbing.is_repairing
             && self.scrubbing.pass.next_read(READ_BYTES).is_none()

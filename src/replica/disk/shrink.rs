@@ -16,7 +16,9 @@ use crate::replica::log::LogRequest;
 /// The store counts as shrunk once its peak size is this many times its current size. The extra
 /// snapshot then costs little compared with the writes that led to the peak.
 const PEAK_FACTOR: u64 = 4;
-/// The time for which the store must stay far below its peak size before an early snapshot is taken to reclaim disk space. Under load, the store shrinks at each compaction and soon grows back, which is not worth a snapshot.
+/// The time for which the store must stay far below its peak size before an early snapshot is taken
+/// to reclaim disk space. Under load, the store shrinks at each compaction and soon grows back,
+/// which is not worth a snapshot.
 const LASTING_MS: u64 = 2_000;
 /// The least time between two snapshots that shrink the files. Otherwise a store that grows and
 /// shrinks repeatedly would recreate its log segments each time.
@@ -25,13 +27,17 @@ const INTERVAL_MS: u64 = 30_000;
 /// Tracks the peak size of the store, to decide when the files should shrink.
 #[derive(Debug)]
 pub(super) struct ShrinkSchedule {
-    /// No early snapshot is taken to reclaim disk space if the store's peak size was below this, because it would free too little.
+    /// No early snapshot is taken to reclaim disk space if the store's peak size was below this,
+    /// because it would free too little.
     min_peak_bytes: u64,
-    /// The largest size of the store since disk space was last reclaimed. The files on disk may still be about that large.
+    /// The largest size of the store since disk space was last reclaimed. The files on disk may
+    /// still be about that large.
     peak_bytes: u64,
-    /// The earliest time at which an early snapshot may be taken to reclaim the disk space of deleted data.
+    /// The earliest time at which an early snapshot may be taken to reclaim the disk space of
+    /// deleted data.
     due_ms: u64,
-    /// Set while disk space is being reclaimed: from the request for an early snapshot until the removal of the older snapshot and log is queued.
+    /// Set while disk space is being reclaimed: from the request for an early snapshot until the
+    /// removal of the older snapshot and log is queued.
     is_in_progress: bool,
 }
 
@@ -48,7 +54,8 @@ impl ShrinkSchedule {
     /// Starts to shrink the files if the store has been far below its peak for long enough. Returns
     /// whether it has started.
     fn start_if_due(&mut self, store_bytes: u64, now_ms: u64) -> bool {
-        // An early snapshot reclaims much disk space only if the store was large, and is now far below that peak. Until both hold, keep moving `due_ms` into the future.
+        // An early snapshot reclaims much disk space only if the store was large, and is now far
+        // below that peak. Until both hold, keep moving `due_ms` into the future.
         if self.peak_bytes < self.min_peak_bytes.max(PEAK_FACTOR * store_bytes) {
             self.due_ms = self.due_ms.max(now_ms + LASTING_MS);
         }
@@ -64,7 +71,9 @@ impl ShrinkSchedule {
 }
 
 impl ReplicaPersistence {
-    /// Reclaims disk space after a large delete: requests an early snapshot, and removes the older snapshot and log once no follower needs them. Call it only after the store has caught up with the leader, because during a log replay its size is outdated.
+    /// Reclaims disk space after a large delete: requests an early snapshot, and removes the older
+    /// snapshot and log once no follower needs them. Call it only after the store has caught up
+    /// with the leader, because during a log replay its size is outdated.
     pub(crate) fn shrink_files(&mut self, raft: &mut Raft, now_ms: u64) {
         let has_later_log = self.schedule.log_bytes_since_snapshot() > 0;
         if self.shrink.start_if_due(self.schedule.store_bytes(), now_ms) && has_later_log {
@@ -79,7 +88,8 @@ impl ReplicaPersistence {
             self.shrink.is_in_progress = false;
             self.drop_retained_log(raft);
 
-            // Each request removes one kind of unneeded file: first the older snapshot, then the extra preallocated log segments.
+            // Each request removes one kind of unneeded file: first the older snapshot, then the
+            // extra preallocated log segments.
             self.request(LogRequest::RemoveExcess);
             self.request(LogRequest::RemoveExcess);
         }

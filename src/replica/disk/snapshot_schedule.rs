@@ -26,7 +26,9 @@ use std::collections::VecDeque;
 use crate::replica::config::SnapshotPolicy;
 use crate::types::{Index, LogSpace, NodeId, SnapshotMeta};
 
-/// Some log from before a snapshot is kept for lagging followers. To choose where it begins without tracking every entry's size, only sampled entries are candidates. This is about the number of samples per `SnapshotPolicy::retained_bytes` of log.
+/// Some log from before a snapshot is kept for lagging followers. To choose where it begins without
+/// tracking every entry's size, only sampled entries are candidates. This is about the number of
+/// samples per `SnapshotPolicy::retained_bytes` of log.
 const MAX_BOUNDARIES: u64 = 256;
 /// One unit of the store's work, such as a visited key, counts as this many bytes of log. 32 MiB
 /// then correspond to about a second of replay.
@@ -34,7 +36,9 @@ const WORK_BYTES: u64 = 32;
 /// One command counts as this many bytes of log in the estimate of the replay time. That is the
 /// size of a small put.
 const COMMAND_BYTES: u64 = 96;
-/// A snapshot is normally due once the log is as large as the last snapshot. That requires free disk space for two snapshots plus this many times `min_log_bytes`. With less, snapshots are taken more often.
+/// A snapshot is normally due once the log is as large as the last snapshot. That requires free
+/// disk space for two snapshots plus this many times `min_log_bytes`. With less, snapshots are
+/// taken more often.
 const SPARE_LOGS: u64 = 16;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
@@ -46,35 +50,46 @@ pub(super) struct SnapshotSchedule {
     stagger: u64,
     /// The total size of the log entries that this process has applied.
     applied_bytes: u64,
-    /// The value of `applied_bytes` when the last snapshot was started. The difference between the two is the log that a new snapshot would replace.
+    /// The value of `applied_bytes` when the last snapshot was started. The difference between the
+    /// two is the log that a new snapshot would replace.
     snapshot_start_bytes: u64,
     /// The previous value of `snapshot_start_bytes`, which is restored if the running snapshot is
     /// dropped.
     previous_snapshot_start_bytes: u64,
-    /// The cost of applying the entries since the last snapshot began (visited keys and copied bytes), converted to an equivalent size of log. It makes a snapshot due early if the log is small but slow to replay.
+    /// The cost of applying the entries since the last snapshot began (visited keys and copied
+    /// bytes), converted to an equivalent size of log. It makes a snapshot due early if the log is
+    /// small but slow to replay.
     work_bytes: u64,
     /// The number of commands applied since the last snapshot was started.
     command_count: u64,
-    /// Set if a snapshot is needed however short the log is. That happens when the store has become much smaller than its files, so that a restart would load deleted data, and might exceed the memory limit.
+    /// Set if a snapshot is needed however short the log is. That happens when the store has become
+    /// much smaller than its files, so that a restart would load deleted data, and might exceed the
+    /// memory limit.
     pub(super) is_requested: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,
     /// The size that a snapshot of the store would have now.
     store_bytes: u64,
-    /// The largest size of the store since the last snapshot was saved. On a nearly full disk, the amount by which the store has shrunk since counts as space that a new snapshot would free.
+    /// The largest size of the store since the last snapshot was saved. On a nearly full disk, the
+    /// amount by which the store has shrunk since counts as space that a new snapshot would free.
     peak_store_bytes: u64,
-    /// The size of the store when the last snapshot was started. While that snapshot is being written, this is its expected size.
+    /// The size of the store when the last snapshot was started. While that snapshot is being
+    /// written, this is its expected size.
     pub(super) store_bytes_at_start: u64,
-    /// The metadata of the last snapshot, while older log entries are still kept for lagging followers. It says up to where the log can be dropped if the disk space is needed.
+    /// The metadata of the last snapshot, while older log entries are still kept for lagging
+    /// followers. It says up to where the log can be dropped if the disk space is needed.
     pub(super) retained: Option<SnapshotMeta>,
     /// The size of the last snapshot.
     pub(super) last_snapshot_bytes: u64,
-    /// Sampled log indexes, oldest first, each with the total size of the entries applied before it. After a snapshot, they show where to truncate the log so that a given number of bytes remains for lagging followers.
+    /// Sampled log indexes, oldest first, each with the total size of the entries applied before
+    /// it. After a snapshot, they show where to truncate the log so that a given number of bytes
+    /// remains for lagging followers.
     boundaries: VecDeque<(Index, u64)>,
 }
 
 impl SnapshotSchedule {
-    /// Creates the schedule. The node `id` varies its thresholds, so that the members take their snapshots at different times.
+    /// Creates the schedule. The node `id` varies its thresholds, so that the members take their
+    /// snapshots at different times.
     pub(super) fn new(policy: SnapshotPolicy, id: NodeId) -> SnapshotSchedule {
         SnapshotSchedule {
             stagger: id.0 % 256,
@@ -123,7 +138,8 @@ impl SnapshotSchedule {
         self.work_bytes += work * WORK_BYTES;
     }
 
-    /// Records the size that a snapshot of the store would have now, and updates the peak of that size.
+    /// Records the size that a snapshot of the store would have now, and updates the peak of that
+    /// size.
     pub(super) fn record_store_size(&mut self, bytes: u64) {
         self.store_bytes = bytes;
         self.peak_store_bytes = self.peak_store_bytes.max(bytes);
@@ -144,7 +160,9 @@ impl SnapshotSchedule {
         if log_space == LogSpace::Enough {
             return self.is_overdue(0);
         }
-        // The disk is nearly full, so take a snapshot as soon as it would free an eighth of `min_log_bytes`. It frees the log since the last snapshot, plus the amount by which the store has shrunk from its peak.
+        // The disk is nearly full, so take a snapshot as soon as it would free an eighth of
+        // `min_log_bytes`. It frees the log since the last snapshot, plus the amount by which the
+        // store has shrunk from its peak.
         debug_assert!(
             self.store_bytes <= self.peak_store_bytes,
             "the peak includes the current size"
@@ -154,12 +172,16 @@ impl SnapshotSchedule {
         self.log_bytes_since_snapshot() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
     }
 
-    /// Returns whether a due snapshot may be postponed while a lagging follower catches up from the log. It may not if disk space is low, or if the log exceeds its threshold by twice the last snapshot's size: the follower is then slower than the writes.
+    /// Returns whether a due snapshot may be postponed while a lagging follower catches up from the
+    /// log. It may not if disk space is low, or if the log exceeds its threshold by twice the last
+    /// snapshot's size: the follower is then slower than the writes.
     pub(super) fn may_wait(&self, log_space: LogSpace) -> bool {
         log_space == LogSpace::Enough && !self.is_overdue(2 * self.last_snapshot_bytes)
     }
 
-    /// Returns whether the log since the last snapshot is at least `by_bytes` beyond the point at which a snapshot is due, by its size or by the estimated cost of replaying it. Also returns true if a snapshot was requested and that log is not empty.
+    /// Returns whether the log since the last snapshot is at least `by_bytes` beyond the point at
+    /// which a snapshot is due, by its size or by the estimated cost of replaying it. Also returns
+    /// true if a snapshot was requested and that log is not empty.
     fn is_overdue(&self, by_bytes: u64) -> bool {
         let small_bytes = self.log_bytes_since_snapshot().min(self.command_count * COMMAND_BYTES);
         self.log_bytes_since_snapshot() >= self.threshold_bytes() + by_bytes
@@ -168,7 +190,9 @@ impl SnapshotSchedule {
                 >= self.staggered(self.short_threshold_bytes()) + by_bytes
     }
 
-    /// Returns the most log from before a snapshot that is kept for a lagging follower, if the filesystem reports no size. With a known size more may be kept, because it can be dropped before the disk fills up.
+    /// Returns the most log from before a snapshot that is kept for a lagging follower, if the
+    /// filesystem reports no size. With a known size more may be kept, because it can be dropped
+    /// before the disk fills up.
     fn usual_limit_bytes(&self) -> u64 {
         self.policy.retained_bytes.max(2 * self.threshold_bytes())
     }
@@ -180,12 +204,16 @@ impl SnapshotSchedule {
         self.staggered(self.short_threshold_bytes().max(long_bytes))
     }
 
-    /// Returns the log size at which a snapshot is due if disk space is low: half the size of the last snapshot, within the policy's bounds. The estimated cost of replaying the log is compared with it too.
+    /// Returns the log size at which a snapshot is due if disk space is low: half the size of the
+    /// last snapshot, within the policy's bounds. The estimated cost of replaying the log is
+    /// compared with it too.
     fn short_threshold_bytes(&self) -> u64 {
         (self.last_snapshot_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
     }
 
-    /// Lowers the log size at which a snapshot is due by up to a quarter, depending on this server's node id. All members apply the same log, and would otherwise load their disks with snapshots at the same time.
+    /// Lowers the log size at which a snapshot is due by up to a quarter, depending on this
+    /// server's node id. All members apply the same log, and would otherwise load their disks with
+    /// snapshots at the same time.
     fn staggered(&self, log_bytes: u64) -> u64 {
         log_bytes - log_bytes * self.stagger / 1024
     }
@@ -206,7 +234,8 @@ impl SnapshotSchedule {
         self.snapshot_start_bytes = self.previous_snapshot_start_bytes;
     }
 
-    /// Restarts the counts towards the next snapshot, because a snapshot from the leader has replaced the log and the store.
+    /// Restarts the counts towards the next snapshot, because a snapshot from the leader has
+    /// replaced the log and the store.
     pub(super) fn installed(&mut self) {
         self.work_bytes = 0;
         self.command_count = 0;
@@ -216,9 +245,12 @@ impl SnapshotSchedule {
         self.boundaries.clear();
     }
 
-    /// Records that the snapshot at `index` is durable and has `len_bytes`. Returns the first log index to keep; some entries before the snapshot stay for lagging followers.
+    /// Records that the snapshot at `index` is durable and has `len_bytes`. Returns the first log
+    /// index to keep; some entries before the snapshot stay for lagging followers.
     ///
-    /// `first_needed` is the first entry that a follower still needs. More than `usual_limit_bytes` of log is kept for it only if `is_disk_size_known` is set, because only then can the server drop that log before the disk fills up.
+    /// `first_needed` is the first entry that a follower still needs. More than `usual_limit_bytes`
+    /// of log is kept for it only if `is_disk_size_known` is set, because only then can the server
+    /// drop that log before the disk fills up.
     pub(super) fn saved(
         &mut self,
         index: Index,
@@ -238,7 +270,8 @@ impl SnapshotSchedule {
             return after;
         };
 
-        // Returns the highest sampled index at which the log can be truncated so that at least `bytes` of it remain. If there is none, returns the oldest sampled index.
+        // Returns the highest sampled index at which the log can be truncated so that at least
+        // `bytes` of it remain. If there is none, returns the oldest sampled index.
         let keeping = |bytes: u64| {
             let is_enough = |(_, at_bytes): &&(Index, u64)| self.applied_bytes - at_bytes >= bytes;
             self.boundaries.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)

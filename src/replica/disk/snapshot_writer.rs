@@ -32,14 +32,20 @@ const MAX_WRITE_PAUSE_MS: u64 = 100;
 /// The interval at which a completely written snapshot checks whether the log is durable up to its
 /// index.
 const LOG_WAIT_MS: u64 = 10;
-/// The delay before a snapshot is retried, after one failed on a full disk and a quick retry is unlikely to fit.
+/// The delay before a snapshot is retried, after one failed on a full disk and a quick retry is
+/// unlikely to fit.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
 /// The delay before the retry of a snapshot that found the disk full although it should have fit.
 /// It is short because puts may wait meanwhile.
 const RETRY_PAUSE_MS: u64 = 500;
-/// The snapshot writer normally pauses between its writes, to leave disk time to the log. It stops pausing once the log has grown by about this much since the snapshot began, or if memory or disk space is low. Under load a slow snapshot is costly, because it keeps overwritten values in memory.
+/// The snapshot writer normally pauses between its writes, to leave disk time to the log. It stops
+/// pausing once the log has grown by about this much since the snapshot began, or if memory or disk
+/// space is low. Under load a slow snapshot is costly, because it keeps overwritten values in
+/// memory.
 const PACED_LOG_BYTES: u64 = 32 << 20;
-/// Lets a large snapshot keep pausing between its writes for longer. The log may grow by `PACED_LOG_BYTES`, plus the snapshot's written size divided by this number, before the pauses stop.
+/// Lets a large snapshot keep pausing between its writes for longer. The log may grow by
+/// `PACED_LOG_BYTES`, plus the snapshot's written size divided by this number, before the pauses
+/// stop.
 const PACED_LOG_SHARE: u64 = 16;
 
 /// A snapshot that is being written.
@@ -68,7 +74,9 @@ enum SnapshotWriteStage {
     Renamed,
     /// The snapshot is durable, and older snapshots are being removed.
     Saved,
-    /// The snapshot was given up, and its incomplete file is being removed. Either the disk is full, the store is corrupt, or a snapshot from the leader has replaced the store. The next snapshot may begin `pause_ms` after the removal.
+    /// The snapshot was given up, and its incomplete file is being removed. Either the disk is
+    /// full, the store is corrupt, or a snapshot from the leader has replaced the store. The next
+    /// snapshot may begin `pause_ms` after the removal.
     Abandoned { pause_ms: u64 },
 }
 
@@ -79,7 +87,8 @@ impl ReplicaPersistence {
         self.schedule.record_store_size(store.snapshot_bytes() as u64);
         self.shrink.record_store_size(self.schedule.store_bytes());
 
-        // Low disk space alone starts no snapshot while this follower expects one from the leader. The leader's snapshot frees the log too, and the disk may not hold both.
+        // Low disk space alone starts no snapshot while this follower expects one from the leader.
+        // The leader's snapshot frees the log too, and the disk may not hold both.
         let is_due = self.schedule.is_due(self.storage.log_space())
             && !self.waits_for_follower(raft)
             || self.is_snapshot_urgent() && !raft.awaits_snapshot()
@@ -175,7 +184,10 @@ impl ReplicaPersistence {
                 let len_bytes = &mut writer.len_bytes;
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
-            // Do not finish the snapshot until the log is durable up to its index, which it may not be because entries can be applied before they are durable here. After a crash, recovery would mistake a snapshot beyond the log for one from the leader, and discard the log (`unsynced.rs`).
+            // Do not finish the snapshot until the log is durable up to its index, which it may not
+            // be because entries can be applied before they are durable here. After a crash,
+            // recovery would mistake a snapshot beyond the log for one from the leader, and discard
+            // the log (`unsynced.rs`).
             SnapshotWriteStage::Written if raft.durable_index() < writer.meta.index => {
                 pause_ms = LOG_WAIT_MS;
                 (SnapshotWriteStage::Written, Vec::new())
@@ -207,7 +219,8 @@ impl ReplicaPersistence {
         output: &mut ReplicaOutput<R>,
     ) -> (SnapshotWriteStage, Vec<DiskOp>) {
         let Some(page) = store.next_page(view, PAGE_BYTES) else {
-            // The read of the store was cancelled, because a snapshot from the leader has replaced the store. Give up the snapshot that this server was writing.
+            // The read of the store was cancelled, because a snapshot from the leader has replaced
+            // the store. Give up the snapshot that this server was writing.
             return (
                 SnapshotWriteStage::Abandoned { pause_ms: 0 },
                 self.storage.snapshot_abandon(),
@@ -269,7 +282,8 @@ impl ReplicaPersistence {
         output.event(ReplicaEvent::SnapshotTaken { index, len_bytes, took_ms });
         self.reserve.release();
 
-        // Skip the truncation if a newer snapshot from the leader was installed while this one was written. That has already replaced the log.
+        // Skip the truncation if a newer snapshot from the leader was installed while this one was
+        // written. That has already replaced the log.
         if index > self.storage.snapshot_index() {
             let log_space = self.storage.log_space();
             let first_retained = self.schedule.saved(

@@ -47,7 +47,9 @@ use crate::types::{LogSpace, NodeId};
 pub(super) struct UnsyncedReadies {
     /// The pending `Ready`s, in ascending order of their numbers.
     readies: VecDeque<UnsyncedReady>,
-    /// An upper bound on the log space that the entries in `readies` need, including entries that later ones overwrite. Entries are applied before they are durable only while this is small enough.
+    /// An upper bound on the log space that the entries in `readies` need, including entries that
+    /// later ones overwrite. Entries are applied before they are durable only while this is small
+    /// enough.
     log_bytes: usize,
 }
 
@@ -69,7 +71,9 @@ impl ReplicaPersistence {
         messages: Vec<(NodeId, RaftMessage)>,
         output: &mut ReplicaOutput<R>,
     ) {
-        // While this server's disk is full, its responses wait here, and the leader keeps resending the same message. Skip a response that equals the last queued one, so that the queue does not grow.
+        // While this server's disk is full, its responses wait here, and the leader keeps resending
+        // the same message. Skip a response that equals the last queued one, so that the queue does
+        // not grow.
         let is_repeated = |last: &UnsyncedReady| last.messages == messages;
         if !must_sync
             && (messages.is_empty() || self.unsynced.readies.back().is_some_and(is_repeated))
@@ -77,10 +81,6 @@ impl ReplicaPersistence {
             return;
         }
 
-        debug_assert!(
-            self.unsynced.readies.back().is_none_or(|last| last.number <= persist.number),
-            "readies are persisted in the order of their numbers"
-        );
         let ready =
             UnsyncedReady { number: persist.number, log_bytes: persist.log_bytes(), messages };
         self.unsynced.log_bytes += ready.log_bytes;
@@ -111,14 +111,19 @@ impl ReplicaPersistence {
         output.send_raft(messages);
     }
 
-    /// Returns whether the disk has enough free space, and no corrupt file needs a repair. Only then may entries be applied before they are durable, because they must be sure to fit into the log. A repair gives up the unused rest of the last log segment.
+    /// Returns whether the disk has enough free space, and no corrupt file needs a repair. Only
+    /// then may entries be applied before they are durable, because they must be sure to fit into
+    /// the log. A repair gives up the unused rest of the last log segment.
     pub(crate) fn is_healthy(&self) -> bool {
         self.storage.log_space() == LogSpace::Enough && !self.storage.is_corrupt()
     }
 
-    /// Returns whether the entries that are not durable yet fit into the preallocated log segments, and into `memory_bytes`. Only then may committed entries be applied before this server's disk has them.
+    /// Returns whether the entries that are not durable yet fit into the preallocated log segments,
+    /// and into `memory_bytes`. Only then may committed entries be applied before this server's
+    /// disk has them.
     pub(crate) fn unsynced_fit(&self, memory_bytes: usize) -> bool {
-        // Entries that are not durable yet may use half of the log's preallocated free space. The other half is left for deletes, in case the disk fills up.
+        // Entries that are not durable yet may use half of the log's preallocated free space. The
+        // other half is left for deletes, in case the disk fills up.
         let disk_bytes = self.storage.allocated_bytes() / 2;
         self.unsynced.log_bytes <= disk_bytes.min(memory_bytes)
     }

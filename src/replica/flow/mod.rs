@@ -55,7 +55,8 @@ pub(crate) const REJECTED_PAUSE_MS: u64 = 50;
 /// writes. Each member also limits its own outstanding writes, but up to 31 followers together
 /// could still queue too much.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// The size of the queue of lease renewals at which further renewals must wait. It is large enough to renew the maximum number of leases, each in its own command.
+/// The size of the queue of lease renewals at which further renewals must wait. It is large enough
+/// to renew the maximum number of leases, each in its own command.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
 /// With this many batches in flight, the next batch waits briefly for more writes. Each batch costs
 /// every member messages and a disk write, and a disk executes one write at a time anyway.
@@ -77,13 +78,17 @@ pub enum WriteKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchClass {
     Writes,
-    /// The front part of a batch of writes that was too large to send at once. It does not count towards the number of batches in flight, so that a split batch counts only once, with its last part.
+    /// The front part of a batch of writes that was too large to send at once. It does not count
+    /// towards the number of batches in flight, so that a split batch counts only once, with its
+    /// last part.
     Part,
     Renewals,
 }
 
 impl BatchClass {
-    /// Returns whether the `commands` that a follower has forwarded belong in the queue for lease renewals, or in that for other writes. `origin` is the follower's process id from the batch id. Renewals are sent without a batch id, so it is `None` for them.
+    /// Returns whether the `commands` that a follower has forwarded belong in the queue for lease
+    /// renewals, or in that for other writes. `origin` is the follower's process id from the batch
+    /// id. Renewals are sent without a batch id, so it is `None` for them.
     pub(crate) fn of_forwarded(origin: Option<u64>, commands: &[u8]) -> BatchClass {
         if origin.is_none() && are_renewals(commands) {
             BatchClass::Renewals
@@ -101,9 +106,11 @@ pub enum BackpressureReason {
     Backlog,
     /// Earlier writes wait for an election.
     NoLeader,
-    /// The memory limit leaves no space for another put, until the writes in flight are applied or a running snapshot releases old values.
+    /// The memory limit leaves no space for another put, until the writes in flight are applied or
+    /// a running snapshot releases old values.
     Memory,
-    /// Puts are paused until a running snapshot has freed disk space or memory, on this server or on members that a commit needs.
+    /// Puts are paused until a running snapshot has freed disk space or memory, on this server or
+    /// on members that a commit needs.
     Snapshot,
 }
 
@@ -129,11 +136,14 @@ pub(crate) struct AdmissionConditions {
     /// writes.
     pub(crate) is_unavailable: bool,
     pub(crate) round_trip_ms: u64,
-    /// The upper limit on the bytes of writes that one of the gRPC service's write queues may have outstanding in the replica, however fast the disks and links are.
+    /// The upper limit on the bytes of writes that one of the gRPC service's write queues may have
+    /// outstanding in the replica, however fast the disks and links are.
     pub(crate) max_share_bytes: usize,
 }
 
-/// Decides when a write may enter the replica, and when a batch of writes may be proposed or forwarded. It limits the bytes in flight, so that heartbeats and lease renewals never wait behind much data.
+/// Decides when a write may enter the replica, and when a batch of writes may be proposed or
+/// forwarded. It limits the bytes in flight, so that heartbeats and lease renewals never wait
+/// behind much data.
 #[derive(Debug)]
 pub(crate) struct FlowControl {
     /// The window of the entries that this server has proposed and that are not committed yet, by
@@ -146,7 +156,9 @@ pub(crate) struct FlowControl {
     granted_bytes: usize,
     writes: BatchPacing,
     renewals: BatchPacing,
-    /// Set if a batch of writes has been in flight for longer than a healthy cluster needs to commit it. Later writes then stay queued, so that their clients can safely retry them at another member.
+    /// Set if a batch of writes has been in flight for longer than a healthy cluster needs to
+    /// commit it. Later writes then stay queued, so that their clients can safely retry them at
+    /// another member.
     is_overdue: bool,
 }
 
@@ -154,7 +166,9 @@ pub(crate) struct FlowControl {
 #[derive(Debug, Default)]
 struct BatchPacing {
     spacing: BatchSpacing,
-    /// The time at which this follower may forward writes again, after the leader has rejected a batch. It stays set until the leader accepts a batch; until then, only one batch of ordinary writes is in flight at a time.
+    /// The time at which this follower may forward writes again, after the leader has rejected a
+    /// batch. It stays set until the leader accepts a batch; until then, only one batch of ordinary
+    /// writes is in flight at a time.
     resume_at_ms: Option<u64>,
 }
 
@@ -209,7 +223,9 @@ impl FlowControl {
                 Err(BackpressureReason::Backlog)
             }
             WriteKind::Renewal => Ok(()),
-            // This server has lacked a leader or a working disk for longer than the call timeout. Admit the write, so that it fails with that cause instead of waiting in the gRPC service's queue.
+            // This server has lacked a leader or a working disk for longer than the call timeout.
+            // Admit the write, so that it fails with that cause instead of waiting in the gRPC
+            // service's queue.
             _ if conditions.is_unavailable => Ok(()),
             _ if admitted_bytes < self.share_bytes(conditions) => Ok(()),
             _ if conditions.has_leader => Err(BackpressureReason::Backlog),
@@ -217,12 +233,16 @@ impl FlowControl {
         }
     }
 
-    /// Returns how many bytes of its own clients' writes this server may have queued or in flight, before further writes must wait. On a follower, that derives from the amount that the leader has granted.
+    /// Returns how many bytes of its own clients' writes this server may have queued or in flight,
+    /// before further writes must wait. On a follower, that derives from the amount that the leader
+    /// has granted.
     pub(crate) fn share_bytes(&self, conditions: &AdmissionConditions) -> usize {
         let share_bytes = if conditions.is_leader {
             self.uncommitted.share_bytes(conditions.queued_bytes)
         } else {
-            // The leader's grant covers only the writes that are at the leader. Scale it up by the round-trip time, to also cover those on their way there, and those whose commits are on their way back.
+            // The leader's grant covers only the writes that are at the leader. Scale it up by the
+            // round-trip time, to also cover those on their way there, and those whose commits are
+            // on their way back.
             let in_transit_bytes =
                 self.granted_bytes as u64 * conditions.round_trip_ms / MIN_DELAY_MS;
             self.granted_bytes + in_transit_bytes as usize
@@ -242,7 +262,8 @@ impl FlowControl {
         let window = match route {
             BatchRoute::Log => &self.uncommitted,
             BatchRoute::Link => match self.writes.resume_at_ms {
-                // The leader has rejected a batch. Wait out the pause, and then forward only one batch at a time until the leader accepts one.
+                // The leader has rejected a batch. Wait out the pause, and then forward only one
+                // batch at a time until the leader accepts one.
                 Some(at_ms) if now_ms < at_ms || in_flight > 0 => return None,
                 _ => &self.unreceived,
             },
@@ -283,7 +304,9 @@ impl FlowControl {
         self.is_overdue = is_overdue;
     }
 
-    /// Records how many bytes of forwarded writes the leader allows this follower to have outstanding. If the leader's acknowledgement states no limit (`None`), `MAX_WINDOW_BYTES` applies.
+    /// Records how many bytes of forwarded writes the leader allows this follower to have
+    /// outstanding. If the leader's acknowledgement states no limit (`None`), `MAX_WINDOW_BYTES`
+    /// applies.
     pub(crate) fn set_granted_share(&mut self, share_bytes: Option<u32>) {
         self.granted_bytes = share_bytes.map_or(MAX_WINDOW_BYTES, |bytes| bytes as usize);
     }
@@ -316,7 +339,8 @@ impl FlowControl {
 }
 
 impl BatchPacing {
-    /// Returns whether a batch of writes may be sent now, or should wait briefly for more writes to join it. `is_closed` says that no more can join, so that waiting would gain nothing.
+    /// Returns whether a batch of writes may be sent now, or should wait briefly for more writes to
+    /// join it. `is_closed` says that no more can join, so that waiting would gain nothing.
     fn admit(&mut self, in_flight: usize, is_closed: bool, now_ms: u64) -> bool {
         is_closed || self.spacing.try_send(in_flight, ENOUGH_IN_FLIGHT, now_ms)
     }

@@ -29,7 +29,8 @@ const MIN_BYTES: usize = 64 << 10;
 pub(super) const INITIAL_BYTES: usize = 256 << 10;
 /// The bandwidth that is assumed for a path until it is measured: 2.6 MB/s.
 const INITIAL_BYTES_PER_MS: u64 = INITIAL_BYTES as u64 / MIN_DELAY_MS;
-/// With at most this many bytes in flight, the load counts as light. A batch's latency then reflects the round trip and the disk flush, and says nothing about the bandwidth.
+/// With at most this many bytes in flight, the load counts as light. A batch's latency then
+/// reflects the round trip and the disk flush, and says nothing about the bandwidth.
 const LIGHT_BYTES: usize = MIN_BYTES / 2;
 
 /// The congestion window of one path, on which batches arrive in the order in which they were sent.
@@ -38,11 +39,15 @@ pub(crate) struct SendWindow {
     limit_bytes: usize,
     /// The latency of a batch that waits behind no other, or `u64::MAX` before the first sample.
     base_latency_ms: u64,
-    /// The latency that even the smallest batch has: the network round trip and the disk flush. The queueing delay that the window allows is at least twice this.
+    /// The latency that even the smallest batch has: the network round trip and the disk flush. The
+    /// queueing delay that the window allows is at least twice this.
     fixed_latency_ms: u64,
-    /// The arrival time of the last batch that was sent with at most `LIGHT_BYTES` in flight. Only a batch sent after this time is the next latency sample for `prepare_for_burst`, so that one stall cannot affect two samples.
+    /// The arrival time of the last batch that was sent with at most `LIGHT_BYTES` in flight. Only
+    /// a batch sent after this time is the next latency sample for `prepare_for_burst`, so that one
+    /// stall cannot affect two samples.
     light_arrived_ms: u64,
-    /// The latency of the last batch that was sent with at most `LIGHT_BYTES` in flight, or `u64::MAX` before the first one.
+    /// The latency of the last batch that was sent with at most `LIGHT_BYTES` in flight, or
+    /// `u64::MAX` before the first one.
     light_latency_ms: u64,
     in_flight: VecDeque<InFlightBatch>,
     /// The total size of the batches in flight.
@@ -56,12 +61,16 @@ struct InFlightBatch {
     len_bytes: usize,
     /// The bytes in flight when this batch was sent, including the batch itself.
     total_bytes: usize,
-    /// The bytes in flight after the last batch that was sent in the same millisecond as this one. Such batches may share a message and a disk write, and then arrive together.
+    /// The bytes in flight after the last batch that was sent in the same millisecond as this one.
+    /// Such batches may share a message and a disk write, and then arrive together.
     group_bytes: usize,
     sent_ms: u64,
-    /// Set if this batch's latency includes no queueing that a smaller window could have avoided: few bytes were in flight, or it was sent alone and could not be split. Its latency then becomes the new `base_latency_ms`.
+    /// Set if this batch's latency includes no queueing that a smaller window could have avoided:
+    /// few bytes were in flight, or it was sent alone and could not be split. Its latency then
+    /// becomes the new `base_latency_ms`.
     measures_base_latency: bool,
-    /// Set if no other batch was in flight when this one was sent. Only such a batch can raise `fixed_latency_ms`, because its latency includes no queueing.
+    /// Set if no other batch was in flight when this one was sent. Only such a batch can raise
+    /// `fixed_latency_ms`, because its latency includes no queueing.
     is_first: bool,
 }
 
@@ -83,12 +92,16 @@ impl SendWindow {
         (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
     }
 
-    /// Returns how many bytes of writes each member may have outstanding at the leader, whose queue holds `queued_bytes`. With an empty queue, each may fill the whole congestion window. If several do, the queue grows and the result shrinks, which keeps the queue short.
+    /// Returns how many bytes of writes each member may have outstanding at the leader, whose queue
+    /// holds `queued_bytes`. With an empty queue, each may fill the whole congestion window. If
+    /// several do, the queue grows and the result shrinks, which keeps the queue short.
     pub(crate) fn share_bytes(&self, queued_bytes: usize) -> usize {
         self.limit_bytes * self.limit_bytes / (self.limit_bytes + queued_bytes)
     }
 
-    /// Records that a batch of writes was sent. `is_divisible` is false if the batch has a single requester, and so could not have been split. A smaller congestion window would not have made such a batch faster.
+    /// Records that a batch of writes was sent. `is_divisible` is false if the batch has a single
+    /// requester, and so could not have been split. A smaller congestion window would not have made
+    /// such a batch faster.
     pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
@@ -139,7 +152,9 @@ impl SendWindow {
             self.base_latency_ms = latency_ms;
         }
 
-        // The fixed latency should cover only the round trip and the flush. So raise it only from a batch that was sent alone, and subtract that batch's estimated transfer time. Otherwise low bandwidth would raise it, and with it the queueing delay that the window allows.
+        // The fixed latency should cover only the round trip and the flush. So raise it only from a
+        // batch that was sent alone, and subtract that batch's estimated transfer time. Otherwise
+        // low bandwidth would raise it, and with it the queueing delay that the window allows.
         if batch.measures_base_latency && batch.is_first {
             let transfer_ms = batch.group_bytes as u64 / INITIAL_BYTES_PER_MS;
             self.fixed_latency_ms =
@@ -150,20 +165,28 @@ impl SendWindow {
         self.fixed_latency_ms = self.fixed_latency_ms.min(latency_ms);
     }
 
-    /// Resizes the congestion window from the throughput that `batch` has shown. The target is that a batch takes the latency of an idle path plus the allowed queueing delay (`delay_ms`).
+    /// Resizes the congestion window from the throughput that `batch` has shown. The target is that
+    /// a batch takes the latency of an idle path plus the allowed queueing delay (`delay_ms`).
     fn resize(&mut self, batch: &InFlightBatch, latency_ms: u64) {
         let target_ms = self.base_latency_ms + self.delay_ms();
         let sample = (batch.total_bytes as u64 * target_ms / latency_ms) as usize;
         let bytes = match latency_ms <= target_ms {
-            // A batch that met the target latency gives only a lower bound on the bandwidth, so it may grow the window but not shrink it.
+            // A batch that met the target latency gives only a lower bound on the bandwidth, so it
+            // may grow the window but not shrink it.
             true => sample.max(self.limit_bytes),
-            // The batch missed the target latency, so shrink the window to at most the bytes that were in flight before it. If batches stay late, one is soon sent alone. That measures the latency without queueing again, which may have risen.
+            // The batch missed the target latency, so shrink the window to at most the bytes that
+            // were in flight before it. If batches stay late, one is soon sent alone. That measures
+            // the latency without queueing again, which may have risen.
             false => sample.min(batch.total_bytes - batch.len_bytes),
         };
         self.set_limit(bytes);
     }
 
-    /// Widens the congestion window while little is in flight, if the round trip and the flush are slow. The window becomes what the assumed initial bandwidth moves in twice that time. Otherwise a burst of writes would wait several round trips for the window to grow. Two consecutive batches must have been slow, because a brief stall can make a single one look slow.
+    /// Widens the congestion window while little is in flight, if the round trip and the flush are
+    /// slow. The window becomes what the assumed initial bandwidth moves in twice that time.
+    /// Otherwise a burst of writes would wait several round trips for the window to grow. Two
+    /// consecutive batches must have been slow, because a brief stall can make a single one look
+    /// slow.
     fn prepare_for_burst(&mut self, latency_ms: u64, now_ms: u64) {
         self.light_arrived_ms = now_ms;
         let earlier_ms = std::mem::replace(&mut self.light_latency_ms, latency_ms);

@@ -70,7 +70,8 @@ use crate::raft::{ReadyNumber, SnapshotWrite};
 use crate::storage::{DiskOp, DurableStorage, SnapshotSource, SnapshotWriteError};
 use crate::types::{AcceptorState, ClusterId, Entry, HardState, Index, SnapshotMeta};
 
-/// The kind of all snapshots that the log writer writes: those received from the leader. This server's own snapshots are written by `disk/snapshot_writer.rs`.
+/// The kind of all snapshots that the log writer writes: those received from the leader. This
+/// server's own snapshots are written by `disk/snapshot_writer.rs`.
 const SOURCE: SnapshotSource = SnapshotSource::Received;
 
 /// The state that must be durable before Raft may act on it.
@@ -154,13 +155,16 @@ pub(super) struct LogWriter {
     /// A snapshot whose last chunk was written. It is checked and installed after that chunk is
     /// acknowledged.
     received: Option<SnapshotMeta>,
-    /// The log index of the snapshot that is being received from the leader. If a chunk finds the disk full, this identifies the snapshot to reject.
+    /// The log index of the snapshot that is being received from the leader. If a chunk finds the
+    /// disk full, this identifies the snapshot to reject.
     writing: Index,
     /// The snapshot that is being checked. No other step is taken meanwhile.
     verifying: Option<SnapshotMeta>,
 }
 
-/// One operation of the request that the log writer is executing. When it reaches the front of the queue, it is converted into at most one [`LogStep`], according to the state of the files at that time. The variant `Step` needs no conversion.
+/// One operation of the request that the log writer is executing. When it reaches the front of the
+/// queue, it is converted into at most one [`LogStep`], according to the state of the files at that
+/// time. The variant `Step` needs no conversion.
 #[derive(Debug)]
 enum PendingLogOp {
     Append { hard_state: Option<HardState>, entries: Vec<Entry> },

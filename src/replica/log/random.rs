@@ -207,7 +207,8 @@ impl LogTestWorld {
         let index = self.on_disk.last();
         if self.expected.is_empty() && !self.is_installing && index > self.storage.snapshot_index()
         {
-            // This test has no real files, so discard the returned disk operations, and treat them as done.
+            // This test has no real files, so discard the returned disk operations, and treat them
+            // as done.
             let _ = self.storage.snapshot_begin(SnapshotSource::Local, index);
             let _ = self.storage.snapshot_finish(SnapshotSource::Local);
             let _ = self.storage.snapshot_durable(SnapshotSource::Local);
@@ -235,7 +236,8 @@ impl ModelLog {
     fn write(&mut self, ops: &[DiskOp]) {
         for op in ops {
             let DiskOp::WriteDurable(write) = op else { continue };
-            // A write begins at a block boundary, so its first part repeats bytes that are already on disk. Only the later parts hold new entries.
+            // A write begins at a block boundary, so its first part repeats bytes that are already
+            // on disk. Only the later parts hold new entries.
             let parts = write.parts.iter().skip(1);
             let entries = parts.filter_map(|part| Entry::decode(&mut part.clone()).ok());
             entries.for_each(|entry| self.append(&entry));

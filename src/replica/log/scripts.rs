@@ -53,7 +53,8 @@ enum LogScriptCommand {
         vote: Option<String>,
         #[arg(key)]
         entries: Option<String>,
-        /// Chunks of a snapshot from the leader, each one disk block long. `1/3 of 9@2` is the first of three chunks of the snapshot at index 9 and term 2.
+        /// Chunks of a snapshot from the leader, each one disk block long. `1/3 of 9@2` is the
+        /// first of three chunks of the snapshot at index 9 and term 2.
         #[arg(key)]
         parts: Option<String>,
     },
@@ -139,7 +140,8 @@ impl LogScript {
     }
 
     fn take_snapshot(&mut self, index: Index) {
-        // The scripts have no real files, so discard the returned disk operations, and treat them as done.
+        // The scripts have no real files, so discard the returned disk operations, and treat them
+        // as done.
         let _ = self.storage.snapshot_begin(SnapshotSource::Local, index);
         let _ = self.storage.snapshot_finish(SnapshotSource::Local);
         let _ = self.storage.snapshot_durable(SnapshotSource::Local);
@@ -215,7 +217,8 @@ fn show_ops(ops: &[DiskOp]) -> String {
     text
 }
 
-/// Formats the file, the byte range and the new entries of a disk write. A write begins at a block boundary, so its first part repeats bytes that are already on disk, and is skipped.
+/// Formats the file, the byte range and the new entries of a disk write. A write begins at a block
+/// boundary, so its first part repeats bytes that are already on disk, and is skipped.
 fn show_write(write: &BlockWrite) -> String {
     let mut text = format!("{} {}..{}", short(write.file), write.offset, write.end());
     let entries =

@@ -165,7 +165,8 @@ pub enum PeerMessage {
     ForwardReply {
         /// The number of the batch.
         id: u64,
-        /// The reason why the batch's writes failed, which also says whether they may still take effect.
+        /// The reason why the batch's writes failed, which also says whether they may still take
+        /// effect.
         failure: RequestFailure,
     },
     /// The leader has appended a forwarded batch to its log. The follower responds to its clients
@@ -199,7 +200,8 @@ pub enum PeerMessage {
     PeerInfo(PeerInfo),
     /// A follower forwards a membership change from etcd's API, or the leader rejects one.
     Change(MemberChange),
-    /// A follower reports that its disk is nearly full, and which kinds of writes still fit into its log. The leader rejects writes for which no majority has space.
+    /// A follower reports that its disk is nearly full, and which kinds of writes still fit into
+    /// its log. The leader rejects writes for which no majority has space.
     LogSpace(LogSpace),
     /// A follower forwards an operator's request to remove a dead member.
     Remove {
@@ -226,7 +228,8 @@ pub enum PeerMessage {
         /// The command, encoded as in the body of an entry.
         command: Bytes,
     },
-    /// The leader's response to [`PeerMessage::Delegate`]. The follower's log is full, so it cannot apply the command itself, and passes this result to its client.
+    /// The leader's response to [`PeerMessage::Delegate`]. The follower's log is full, so it cannot
+    /// apply the command itself, and passes this result to its client.
     DelegateResult {
         /// The number of the command.
         id: u64,
@@ -250,11 +253,14 @@ pub enum PeerMessage {
     /// The response to [`PeerMessage::HashRequest`], or an unrequested report that the sender's
     /// store is corrupt.
     Hash(StoreHash),
-    /// The leader announces the result of comparing the members' store hashes: the hash of the majority, if there is one, and the state of the alarm `CORRUPT`. A member with another hash stops, and replaces its data.
+    /// The leader announces the result of comparing the members' store hashes: the hash of the
+    /// majority, if there is one, and the state of the alarm `CORRUPT`. A member with another hash
+    /// stops, and replaces its data.
     HashOutcome(HashCheckOutcome),
     /// A member checks that the receiver's process still runs, before it finalizes an upgrade.
     Poll(u64),
-    /// The response to [`PeerMessage::Poll`], with the same number. It shows that the sender has not been rolled back to an older release since it connected.
+    /// The response to [`PeerMessage::Poll`], with the same number. It shows that the sender has
+    /// not been rolled back to an older release since it connected.
     PollReply(u64),
     /// A follower forwards an operator's request to finalize the upgrade, to the leader of this
     /// term.
@@ -327,7 +333,9 @@ const USAGE: u8 = 32;
 const REMOVED_AS_DEAD: u8 = 33;
 const REPLACED: u8 = 34;
 
-/// The wire codes of the results in `PeerMessage::DelegateResult`, which the leader sends to a follower whose log is too full to apply a command itself. A transaction's response has code 0 instead. Such a command has no puts, and has passed validation, so no other error can occur.
+/// The wire codes of the results in `PeerMessage::DelegateResult`, which the leader sends to a
+/// follower whose log is too full to apply a command itself. A transaction's response has code 0
+/// instead. Such a command has no puts, and has passed validation, so no other error can occur.
 const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (1, Ok(CommandEffect::Changed)),
     (2, Ok(CommandEffect::Unchanged)),
@@ -341,7 +349,8 @@ const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (10, Err(StoreError::Auth(AuthError::PermissionDenied))),
 ];
 
-/// The most bytes of encoded commands that a follower may forward in one message: the largest transaction, plus 4 KiB. A longer message is rejected as invalid.
+/// The most bytes of encoded commands that a follower may forward in one message: the largest
+/// transaction, plus 4 KiB. A longer message is rejected as invalid.
 const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
 
 impl PeerMessage {

@@ -137,9 +137,13 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether committed entries may be applied before they are durable on this server. A majority has stored them, so clients need not wait for one slow disk. `disk/unsynced.rs` has the rules that keep this safe.
+    /// Returns whether committed entries may be applied before they are durable on this server. A
+    /// majority has stored them, so clients need not wait for one slow disk. `disk/unsynced.rs` has
+    /// the rules that keep this safe.
     fn may_apply_ahead(&self) -> bool {
-        // A server that is shutting down may exit only once all applied entries are durable on its disk. So when no request waits any more, it applies only durable entries, which lets the disk catch up.
+        // A server that is shutting down may exit only once all applied entries are durable on its
+        // disk. So when no request waits any more, it applies only durable entries, which lets the
+        // disk catch up.
         let is_done = self.is_stopping() && self.requests.is_empty();
         !is_done
             && self.persistence.is_healthy()
@@ -149,7 +153,8 @@ impl<R> Replica<R> {
     /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has
     /// stored them.
     pub(super) fn transfer_if_disk_is_bottleneck(&mut self, now_ms: u64) {
-        // Count only a slow disk here. A leader whose disk is full transfers leadership in `capacity/log_space.rs`.
+        // Count only a slow disk here. A leader whose disk is full transfers leadership in
+        // `capacity/log_space.rs`.
         let is_bottleneck = self.is_leader()
             && self.raft.is_disk_behind()
             && self.persistence.is_healthy()
@@ -163,7 +168,9 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Applies committed entries until none is left or this millisecond's work limit is reached, and responds to the requests that waited for them. The limit lets Raft and reads run in between.
+    /// Applies committed entries until none is left or this millisecond's work limit is reached,
+    /// and responds to the requests that waited for them. The limit lets Raft and reads run in
+    /// between.
     pub(super) fn apply_backlog(&mut self, now_ms: u64) {
         self.applier.continue_sorting(self.config.tuning.apply_work, now_ms);
         while self.applier.poll_budget(self.config.tuning.apply_work, now_ms)
@@ -197,7 +204,8 @@ impl<R> Replica<R> {
             return self.requests.serve_reads(applied, context!(self));
         }
 
-        // Recovery has skipped updating the sorted key index. Rebuild it once reads need it, or earlier if the whole log is applied and there is no leader to send more.
+        // Recovery has skipped updating the sorted key index. Rebuild it once reads need it, or
+        // earlier if the whole log is applied and there is no leader to send more.
         let is_idle = self.leadership.leader.is_none() && applied >= self.raft.summary().last.index;
         let has_readers =
             self.requests.has_caught_up(&self.raft) || self.requests.has_due_reads(applied);
@@ -373,7 +381,9 @@ impl<R> Replica<R> {
         self.capacity.report_space(log_space, context!(self), now_ms);
         self.check_quota();
 
-        // Running snapshots and backups keep overwritten values in memory. Report that amount to the peers, because only the leader can compact: it shortens the history to make space for the largest amount on any member.
+        // Running snapshots and backups keep overwritten values in memory. Report that amount to
+        // the peers, because only the leader can compact: it shortens the history to make space for
+        // the largest amount on any member.
         let pinned_bytes = self.capacity.update_pinned_bytes(self.applier.store(), &self.peers);
         if std::mem::replace(&mut self.peers.own_info.pinned_bytes, pinned_bytes) != pinned_bytes {
             self.announce_peer_info();
@@ -395,9 +405,12 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Starts to enforce `quota-bytes` if the store is within it. Does nothing while the store is behind the leader or an entry is partly applied, because its size is not meaningful then.
+    /// Starts to enforce `quota-bytes` if the store is within it. Does nothing while the store is
+    /// behind the leader or an entry is partly applied, because its size is not meaningful then.
     fn check_quota(&mut self) {
-        // The quota takes effect once the store has been within it. While the log is replayed, the store passes through its earlier, smaller sizes. Those must not activate a quota that the current data exceeds.
+        // The quota takes effect once the store has been within it. While the log is replayed, the
+        // store passes through its earlier, smaller sizes. Those must not activate a quota that the
+        // current data exceeds.
         let is_current = self.has_caught_up()
             || self.is_leader() && self.applier.applied().term == self.leadership.term;
         if is_current && !self.applier.is_within_entry() {

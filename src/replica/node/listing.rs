@@ -14,7 +14,9 @@ use crate::replica::status::ServerView;
 use crate::types::{ClusterMember, Configuration, MemberEntry, NodeId};
 
 impl<R> Replica<R> {
-    /// Returns whether this server may be running on a copy of another member's data directory, because it cannot confirm that it is at the address that its log records. The member lists for clients then omit the addresses that could lead to the original cluster.
+    /// Returns whether this server may be running on a copy of another member's data directory,
+    /// because it cannot confirm that it is at the address that its log records. The member lists
+    /// for clients then omit the addresses that could lead to the original cluster.
     #[must_use]
     pub fn may_be_copy(&self) -> bool {
         self.membership.dial_policy.is_unconfirmed(
@@ -31,7 +33,9 @@ impl<R> Replica<R> {
         let configuration @ Configuration { voters, outgoing, members, .. } =
             self.raft.configuration();
 
-        // If this server or the leader runs at another address than the Raft configuration records, the cluster was moved or copied. Use the addresses from gossip then. The recorded ones are dead after a move, and lead to the original cluster after a copy.
+        // If this server or the leader runs at another address than the Raft configuration records,
+        // the cluster was moved or copied. Use the addresses from gossip then. The recorded ones
+        // are dead after a move, and lead to the original cluster after a copy.
         let leader_and_self = self.leadership.leader.into_iter().chain([self.id]);
         let mut leader_and_self = leader_and_self.filter_map(|id| self.gossip.member(id));
         let is_moving = self.may_be_copy()
@@ -70,7 +74,9 @@ impl<R> Replica<R> {
         servers
     }
 
-    /// Returns the [member entries](Replica::member_entries) for etcd's `MemberList`. If this server may be running on a copied data directory, the client URLs of members that it is not in contact with are omitted, because they could lead clients to the original cluster.
+    /// Returns the [member entries](Replica::member_entries) for etcd's `MemberList`. If this
+    /// server may be running on a copied data directory, the client URLs of members that it is not
+    /// in contact with are omitted, because they could lead clients to the original cluster.
     #[must_use]
     pub fn listed_member_entries(&self) -> Vec<MemberEntry> {
         let mut entries = self.member_entries();
@@ -97,13 +103,17 @@ impl<R> Replica<R> {
         self.may_be_copy() && members.any(|id| !self.is_address_confirmed(*id))
     }
 
-    /// Returns whether a member's client address is known to lead to this server, or to a peer that it is in contact with. On a copied data directory, any other address may lead to the original cluster, and is hidden from clients.
+    /// Returns whether a member's client address is known to lead to this server, or to a peer that
+    /// it is in contact with. On a copied data directory, any other address may lead to the
+    /// original cluster, and is hidden from clients.
     fn is_address_confirmed(&self, id: NodeId) -> bool {
         if id != self.id {
             return self.peers.has_link(id) && self.peers.info_of(id).is_some();
         }
 
-        // If this server's data directory and settings were both copied from another member, it advertises that member's client address. So an address that equals the recorded one is trusted only once another member has dialed this process.
+        // If this server's data directory and settings were both copied from another member, it
+        // advertises that member's client address. So an address that equals the recorded one is
+        // trusted only once another member has dialed this process.
         let configuration = self.raft.configuration();
         configuration.members[&id].rpc_addr != self.config.gossip.identity.rpc_addr
             || self.peers.is_dialed(configuration)

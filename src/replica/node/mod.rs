@@ -140,10 +140,13 @@ impl<R> Replica<R> {
         consensus_ms.min(self.housekeeping_ms()).min(trim_ms).min(work_ms).min(requests_ms)
     }
 
-    /// Returns the time at which `run_housekeeping` next runs the periodic work, such as expiring requests and leases. The interval is longer on an idle server, to save CPU.
+    /// Returns the time at which `run_housekeeping` next runs the periodic work, such as expiring
+    /// requests and leases. The interval is longer on an idle server, to save CPU.
     fn housekeeping_ms(&self) -> u64 {
         let Some((at_ms, applied)) = self.last_housekeeping else { return 0 };
-        // A server that was restored from a backup hashes its store, to compare it with the other restored servers. Each run of the periodic work hashes one small part, so run that every millisecond until the hash is complete.
+        // A server that was restored from a backup hashes its store, to compare it with the other
+        // restored servers. Each run of the periodic work hashes one small part, so run that every
+        // millisecond until the hash is complete.
         if self.membership.join_state.is_hashing() {
             return at_ms + 1;
         }
@@ -193,7 +196,8 @@ impl<R> Replica<R> {
         self.announce_wants_leadership();
         self.announce_rejected_joiners();
 
-        // Drop the records of peers that this server neither dials nor sees in gossip. This comes after `ClusterMembership::advance`, which updates the set of peers to dial.
+        // Drop the records of peers that this server neither dials nor sees in gossip. This comes
+        // after `ClusterMembership::advance`, which updates the set of peers to dial.
         self.peers.forget_unknown_peers(|id| self.gossip.member(id).is_some());
         self.peers.forget_outdated(now_ms);
         let configuration = self.raft.configuration();
@@ -217,7 +221,8 @@ impl<R> Replica<R> {
         self.applier.tick_leases(has_space, &mut self.requests, context!(self), now_ms);
         self.capacity.report_alarms(self.applier.store(), log_space, context!(self), now_ms);
 
-        // Start a snapshot last, because a compaction, a shortage of disk space or a corrupt file found above can make one due.
+        // Start a snapshot last, because a compaction, a shortage of disk space or a corrupt file
+        // found above can make one due.
         self.check_for_corruption(now_ms);
         self.persistence.resume(&mut self.output, now_ms);
         self.start_snapshot_if_due(now_ms);
@@ -276,7 +281,9 @@ impl<R> Replica<R> {
         self.requests.update_format(self.store().format());
         self.serve_reads();
 
-        // Propose or forward the queued writes, and start the waiting reads. They wait for the end of the log replay at startup: if that has dropped old revisions to save memory, the matching compaction must enter the log first.
+        // Propose or forward the queued writes, and start the waiting reads. They wait for the end
+        // of the log replay at startup: if that has dropped old revisions to save memory, the
+        // matching compaction must enter the log first.
         if !self.is_loading() {
             self.applier.end_replay(context!(self));
         }

@@ -25,9 +25,12 @@ const GRACE_DIVISOR: usize = 4;
 /// Tracks the appends that this follower has received since it began to pause puts.
 #[derive(Debug, Default)]
 pub(super) struct PutBackpressure {
-    /// The size of the entries with puts that this follower has accepted since it ran short of space and asked the leader to pause puts. At `grace_bytes`, it starts to drop such appends.
+    /// The size of the entries with puts that this follower has accepted since it ran short of
+    /// space and asked the leader to pause puts. At `grace_bytes`, it starts to drop such appends.
     accepted_bytes: usize,
-    /// The term in which this follower last dropped an append for lack of space. In that term it also ignores the leader's empty probing appends, because a response would make the leader resend the entries.
+    /// The term in which this follower last dropped an append for lack of space. In that term it
+    /// also ignores the leader's empty probing appends, because a response would make the leader
+    /// resend the entries.
     dropped_in: Option<Term>,
 }
 
@@ -58,14 +61,17 @@ impl<R> Replica<R> {
             || self.persistence.must_pause_puts(pending_bytes)
     }
 
-    /// Returns whether followers that are short of memory or disk space have paused puts, and the other voters cannot form a majority without them. The leader must then pause puts too, because an entry that cannot commit blocks the deletes behind it.
+    /// Returns whether followers that are short of memory or disk space have paused puts, and the
+    /// other voters cannot form a majority without them. The leader must then pause puts too,
+    /// because an entry that cannot commit blocks the deletes behind it.
     fn majority_awaits_space(&self) -> bool {
         let pauses = |id| self.peers.pauses_puts(id);
         if !self.raft.configuration().voters.iter().copied().any(pauses) {
             return false;
         }
 
-        // Only a follower that has caught up counts as able to store a new put. A lagging one needs its free space for the entries that it still lacks.
+        // Only a follower that has caught up counts as able to store a new put. A lagging one needs
+        // its free space for the entries that it still lacks.
         let accepts_puts =
             |id| self.peers.is_connected(id) && !pauses(id) && self.raft.is_caught_up(id);
         !self.raft.is_majority(|id| id == self.id || accepts_puts(id))
@@ -80,7 +86,10 @@ impl<R> Replica<R> {
             return false;
         }
 
-        // After this follower has dropped an append, the next one does not connect to its log. Pass that to Raft, whose rejection makes the leader stop sending entries and probe with empty appends. Drop those probes until there is space, because a response would make the leader resend the entries.
+        // After this follower has dropped an append, the next one does not connect to its log. Pass
+        // that to Raft, whose rejection makes the leader stop sending entries and probe with empty
+        // appends. Drop those probes until there is space, because a response would make the leader
+        // resend the entries.
         let last = self.raft.summary().last;
         if prev.index > last.index {
             return false;
@@ -101,7 +110,9 @@ impl<R> Replica<R> {
         false
     }
 
-    /// Returns how many bytes of puts this follower still appends after it has run short of space and asked the leader to pause puts. That covers the puts that were already in flight, which would otherwise block the deletes behind them.
+    /// Returns how many bytes of puts this follower still appends after it has run short of space
+    /// and asked the leader to pause puts. That covers the puts that were already in flight, which
+    /// would otherwise block the deletes behind them.
     fn grace_bytes(&self) -> usize {
         let disk_bytes = self.storage().segment_bytes() as usize / GRACE_DIVISOR;
         match self.memory_pressure() {

@@ -21,7 +21,10 @@ use crate::replica::requests::{WriteBatch, WriteWaiter};
 use crate::types::{Command, EncodedTxn, LogSpace, NodeId, UserId};
 
 impl<R> Replica<R> {
-    /// Decides whether a client's write may be passed to the replica now, or must wait in the gRPC service's queue. `admitted_bytes` is the size of the earlier writes from that queue that still await their response. A write that would be rejected anyway never waits, so that its client gets the error at once.
+    /// Decides whether a client's write may be passed to the replica now, or must wait in the gRPC
+    /// service's queue. `admitted_bytes` is the size of the earlier writes from that queue that
+    /// still await their response. A write that would be rejected anyway never waits, so that its
+    /// client gets the error at once.
     ///
     /// # Errors
     /// When the write must wait. The caller should try again after each call of
@@ -47,7 +50,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns how many bytes of writes one of the gRPC service's queues may have outstanding in the replica. Beyond that, `admit_write` makes further writes wait, except lease renewals.
+    /// Returns how many bytes of writes one of the gRPC service's queues may have outstanding in
+    /// the replica. Beyond that, `admit_write` makes further writes wait, except lease renewals.
     #[must_use]
     pub fn share_bytes(&self, kind: WriteKind, now_ms: u64) -> usize {
         self.requests.flow().share_bytes(&self.conditions(kind, now_ms))
@@ -107,7 +111,10 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Queues several already encoded client writes at once, with one reply handle for each. They are all executed as `user`. The commands are not inspected, so the server must [accept any write](Replica::accepts_any_write), and none of them may renew a lease or be a put with `ignore_value`.
+    /// Queues several already encoded client writes at once, with one reply handle for each. They
+    /// are all executed as `user`. The commands are not inspected, so the server must [accept any
+    /// write](Replica::accepts_any_write), and none of them may renew a lease or be a put with
+    /// `ignore_value`.
     pub fn request_group(
         &mut self,
         replies: Vec<R>,
@@ -212,7 +219,8 @@ impl<R> Replica<R> {
             return Some(RequestFailure::MemoryFull);
         }
 
-        // Reject the batch if flow control would make its writes wait. Finding out whether it has puts requires decoding it (`needed`), so do that only if puts would have to wait.
+        // Reject the batch if flow control would make its writes wait. Finding out whether it has
+        // puts requires decoding it (`needed`), so do that only if puts would have to wait.
         let backpressure_for =
             |kind| self.requests.flow().admit(kind, 0, &self.conditions(kind, now_ms)).err();
         let reason = if class == BatchClass::Renewals {
@@ -275,7 +283,9 @@ impl<R> Replica<R> {
             let has_growth = batch_grows_store(self.store(), &batch.commands());
             self.capacity.leader_rejected(has_growth, now_ms + REJECTED_PAUSE_MS);
         } else if failure == RequestFailure::DiskFull {
-            // The rejection shows that the leader's log has less free space than this batch needs. Record the `LogSpace` level just below that need for the leader, so that this follower rejects such writes itself instead of forwarding them.
+            // The rejection shows that the leader's log has less free space than this batch needs.
+            // Record the `LogSpace` level just below that need for the leader, so that this
+            // follower rejects such writes itself instead of forwarding them.
             let log_space = match needed_space_of_batch(self.store(), &batch.commands()) {
                 LogSpace::ReserveOnly => {
                     return self.requests.fail(batch.into_waiters(), failure, &mut self.output);
@@ -289,14 +299,19 @@ impl<R> Replica<R> {
         self.readmit(batch, failure, now_ms);
     }
 
-    /// Empties the write queue after this server has lost leadership. The writes of its own clients pass flow control again, to be forwarded to the next leader. Those that followers have forwarded fail with `NoLeader`, so that the followers resend them.
+    /// Empties the write queue after this server has lost leadership. The writes of its own clients
+    /// pass flow control again, to be forwarded to the next leader. Those that followers have
+    /// forwarded fail with `NoLeader`, so that the followers resend them.
     pub(super) fn readmit_queued(&mut self, now_ms: u64) {
         for batch in self.requests.take_queued() {
             self.readmit(batch, RequestFailure::NoLeader, now_ms);
         }
     }
 
-    /// Resubmits the writes in `batch` that came from this server's clients, one by one, with the checks for a new write. One that flow control would delay fails as `Overloaded`, which returns it to the gRPC service's queue. Followers' writes and this server's maintenance commands fail with `failure`.
+    /// Resubmits the writes in `batch` that came from this server's clients, one by one, with the
+    /// checks for a new write. One that flow control would delay fails as `Overloaded`, which
+    /// returns it to the gRPC service's queue. Followers' writes and this server's maintenance
+    /// commands fail with `failure`.
     fn readmit(&mut self, batch: WriteBatch<R>, failure: RequestFailure, now_ms: u64) {
         for (waiter, command) in batch.into_commands() {
             let WriteWaiter::Local(reply) = waiter else {

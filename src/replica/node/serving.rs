@@ -38,7 +38,9 @@ impl<R> Replica<R> {
     pub fn not_ready_reason(&self) -> Option<NotReadyReason> {
         let applied = &self.applier.applied().configuration;
         let is_leader = self.is_leader();
-        // During a joint configuration, a server is ready only if it is in both voter sets. A new voter is not ready earlier, because the change still needs the votes of the outgoing voters, so those must not be stopped yet.
+        // During a joint configuration, a server is ready only if it is in both voter sets. A new
+        // voter is not ready earlier, because the change still needs the votes of the outgoing
+        // voters, so those must not be stopped yet.
         let votes = || {
             applied.voters.contains(&self.id)
                 && (!applied.is_joint() || applied.outgoing.contains(&self.id))
@@ -135,7 +137,9 @@ impl<R> Replica<R> {
             NotReadyReason::DiskFull => {
                 self.storage().log_space() < LogSpace::DeletesOnly || self.requests.is_stalled()
             }
-            // A disk that completes no write is not by itself a reason to reject calls. Once the other members commit entries that this server lacks, the reason changes to `Stalled`, and calls are rejected.
+            // A disk that completes no write is not by itself a reason to reject calls. Once the
+            // other members commit entries that this server lacks, the reason changes to `Stalled`,
+            // and calls are rejected.
             NotReadyReason::DiskHung => false,
             NotReadyReason::Stopping
             | NotReadyReason::NoLeader

@@ -27,7 +27,8 @@ use crate::store::{Store, StoreReadHandle, Version};
 use crate::types::{AdaptiveTiming, Lease, NodeId, QuotaState, StoreFormat};
 use crate::{gossip, raft};
 
-/// The size of unapplied writes up to which the cost of a new transaction can be estimated from the current store. Larger writes may first add many keys to the ranges that the transaction visits.
+/// The size of unapplied writes up to which the cost of a new transaction can be estimated from the
+/// current store. Larger writes may first add many keys to the ranges that the transaction visits.
 const FEW_PENDING_BYTES: usize = 16 << 10;
 
 impl<R> Replica<R> {
@@ -175,7 +176,9 @@ impl<R> Replica<R> {
         self.latency.slow_components()
     }
 
-    /// Returns a new positive id for a lease, or for the record that ties a `Lock` or `Campaign` call to its key. Each process counts up from a random number, so that the ids of different members are unlikely to collide.
+    /// Returns a new positive id for a lease, or for the record that ties a `Lock` or `Campaign`
+    /// call to its key. Each process counts up from a random number, so that the ids of different
+    /// members are unlikely to collide.
     pub fn generate_id(&mut self) -> i64 {
         self.applier.generate_id(self.config.raft.seed)
     }
@@ -233,7 +236,9 @@ impl<R> Replica<R> {
         name.cloned().unwrap_or_else(|| format!("the server {id}"))
     }
 
-    /// Returns the newest data format that the store has, or may soon get from an upgrade that is already logged or proposed, or that needs no finalization. The leader derives from it which format a joining server must support.
+    /// Returns the newest data format that the store has, or may soon get from an upgrade that is
+    /// already logged or proposed, or that needs no finalization. The leader derives from it which
+    /// format a joining server must support.
     pub(super) fn highest_possible_format(&self) -> StoreFormat {
         self.stored_format().max(self.applier.proposed_format()).max(StoreFormat::AUTOMATIC)
     }
@@ -327,7 +332,8 @@ impl<R> Replica<R> {
         self.memory_pressure() >= MemoryPressure::Full
     }
 
-    /// Returns whether a call may make a one-off allocation of `bytes`, such as for sorting the keys of a backup. It may as long as the process exceeds its memory limit by at most 1/8.
+    /// Returns whether a call may make a one-off allocation of `bytes`, such as for sorting the
+    /// keys of a backup. It may as long as the process exceeds its memory limit by at most 1/8.
     #[must_use]
     pub fn has_memory_for(&self, bytes: usize) -> bool {
         self.capacity.has_memory_for(bytes, self.memory_usage())
@@ -352,7 +358,9 @@ impl<R> Replica<R> {
         self.config.quota_bytes().unwrap_or(usize::MAX).min(self.config.max_memory_bytes)
     }
 
-    /// Returns whether `quota-bytes` is enforced. A store that starts above the quota is exempt until it has been within it once. The state is unknown until the store has caught up and its size was checked.
+    /// Returns whether `quota-bytes` is enforced. A store that starts above the quota is exempt
+    /// until it has been within it once. The state is unknown until the store has caught up and its
+    /// size was checked.
     #[must_use]
     pub fn quota_state(&self) -> QuotaState {
         self.capacity.quota_state()
@@ -387,7 +395,8 @@ impl<R> Replica<R> {
         self.peers.request_reports(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether each connected member has sent a status report that is recent enough for a client that asked for the cluster's status at `requested_ms`.
+    /// Returns whether each connected member has sent a status report that is recent enough for a
+    /// client that asked for the cluster's status at `requested_ms`.
     #[must_use]
     pub fn has_reports(&self, requested_ms: u64) -> bool {
         self.peers.has_reports(self.raft.configuration(), requested_ms)
@@ -432,7 +441,8 @@ impl<R> Replica<R> {
             .filter_map(|(id, member)| Some((*id, member.name.as_str(), self.peers.skew_ms(*id)?)))
     }
 
-    /// Asks all members, including this one, to collect statistics of their clients' calls for `mokv top`, and to send the latest ones.
+    /// Asks all members, including this one, to collect statistics of their clients' calls for
+    /// `mokv top`, and to send the latest ones.
     pub fn request_usage(&mut self, now_ms: u64) {
         self.peers.request_usage(self.raft.configuration(), &mut self.output, now_ms);
     }
@@ -451,7 +461,8 @@ impl<R> Replica<R> {
         self.peers.usage_of(id, now_ms)
     }
 
-    /// Returns whether this server should collect statistics of its clients' calls for `mokv top`. It does so only for a while after a member has asked for them.
+    /// Returns whether this server should collect statistics of its clients' calls for `mokv top`.
+    /// It does so only for a while after a member has asked for them.
     #[must_use]
     pub fn is_usage_wanted(&self, now_ms: u64) -> bool {
         self.peers.is_usage_wanted(now_ms)

@@ -16,7 +16,8 @@ const INTERVAL_MS: u64 = 1_000;
 /// The time for which a name is kept resolved after it was requested. A joining server repeats its
 /// requests more often than this.
 const KEEP_MS: u64 = 10_000;
-/// The most host names whose DNS results are cached for comparing peer addresses. It is enough for two clusters with the maximum number of members and URLs. Further names are not looked up.
+/// The most host names whose DNS results are cached for comparing peer addresses. It is enough for
+/// two clusters with the maximum number of members and URLs. Further names are not looked up.
 const MAX_NAMES: usize = 2 * MAX_MEMBERS * MAX_URLS;
 
 /// The host names that address comparisons need, and the results of their last DNS lookup.
@@ -30,7 +31,8 @@ pub(crate) struct AddressBook {
 }
 
 impl AddressBook {
-    /// Schedules DNS lookups for the host names among `addrs` during the next `KEEP_MS`, so that they can be compared with other spellings of the same address. IP addresses are skipped.
+    /// Schedules DNS lookups for the host names among `addrs` during the next `KEEP_MS`, so that
+    /// they can be compared with other spellings of the same address. IP addresses are skipped.
     pub(crate) fn want(&mut self, addrs: impl IntoIterator<Item = String>, now_ms: u64) {
         for name in addrs.into_iter().filter(|addr| is_name(addr)) {
             if self.wanted.len() < MAX_NAMES || self.wanted.contains_key(&name) {
@@ -79,9 +81,12 @@ impl AddressBook {
         self.resolved_addrs.get(addr).is_some_and(Vec::is_empty)
     }
 
-    /// Returns whether it is still possible that `seed`, an address that a server was configured to join through, is the member address `addr` under another name. That is the case if the ports match, and a DNS lookup that the comparison needs is pending or has failed.
+    /// Returns whether it is still possible that `seed`, an address that a server was configured to
+    /// join through, is the member address `addr` under another name. That is the case if the ports
+    /// match, and a DNS lookup that the comparison needs is pending or has failed.
     ///
-    /// If `seed` is a host name, a failed lookup of `addr` is ignored. A member's DNS name may disappear when the member goes down, which does not suggest that the two are the same.
+    /// If `seed` is a host name, a failed lookup of `addr` is ignored. A member's DNS name may
+    /// disappear when the member goes down, which does not suggest that the two are the same.
     pub(crate) fn may_lead_to(&self, seed: &str, addr: &str) -> bool {
         let has_failed = self.is_unresolved(if is_name(seed) { seed } else { addr });
         let is_unknown = has_failed || self.is_pending(seed) || self.is_pending(addr);

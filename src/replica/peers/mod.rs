@@ -43,7 +43,8 @@ use usage::UsageReporting;
 /// The most records that are kept for peers that this server does not dial and gossip does not
 /// list.
 const MAX_UNKNOWN_PEERS: usize = MAX_MEMBERS;
-/// The time to wait after a peer has connected for its `PeerInfo` message, which would report a new address. If none arrives, the peer is assumed to be at the address in the Raft configuration.
+/// The time to wait after a peer has connected for its `PeerInfo` message, which would report a new
+/// address. If none arrives, the peer is assumed to be at the address in the Raft configuration.
 const PEER_INFO_WAIT_MS: u64 = 1_500;
 /// The time after which a peer with too old a release counts as stopped, if its link is down and it
 /// has not connected again. A running peer dials more often than this.
@@ -56,16 +57,19 @@ struct PeerRecord {
     addr: Option<String>,
     /// Set while the link to the peer is up.
     is_link_up: bool,
-    /// Set if the peer's release is too old to form a cluster with this one. The peer then counts as disconnected, and only `PeerInfo` messages are exchanged with it.
+    /// Set if the peer's release is too old to form a cluster with this one. The peer then counts
+    /// as disconnected, and only `PeerInfo` messages are exchanged with it.
     is_outdated: bool,
     /// The latest data format that the peer supports.
     format: Option<StoreFormat>,
     /// The time at which the peer last connected to this server.
     linked_ms: u64,
-    /// Set once [`PEER_INFO_WAIT_MS`] have passed since the peer connected. If it has reported no new address by then, it is assumed to be at the address in the Raft configuration.
+    /// Set once [`PEER_INFO_WAIT_MS`] have passed since the peer connected. If it has reported no
+    /// new address by then, it is assumed to be at the address in the Raft configuration.
     is_info_wait_over: bool,
     peer_info: Option<PeerInfo>,
-    /// Set if the peer last reported the setting `non-voter`. Unlike `peer_info`, this is kept when the peer reconnects.
+    /// Set if the peer last reported the setting `non-voter`. Unlike `peer_info`, this is kept when
+    /// the peer reconnects.
     is_non_voter: bool,
     /// The free space of the peer's log if it is short of space, and the time at which this report
     /// expires. A follower has this only for the leader, and infers it from the leader's
@@ -99,13 +103,15 @@ impl PeerRecord {
 #[derive(Debug)]
 pub(crate) struct PeerTable {
     local: NodeId,
-    /// This server's settings and state, such as its URLs and whether it is shutting down. They are sent to each peer on connecting, and again when they change.
+    /// This server's settings and state, such as its URLs and whether it is shutting down. They are
+    /// sent to each peer on connecting, and again when they change.
     pub(crate) own_info: PeerInfo,
     records: BTreeMap<NodeId, PeerRecord>,
     /// Set if any peer may be short of log space. While it is false, the admission of a write skips
     /// the lookups.
     has_full_logs: bool,
-    /// The Unix time, in ms, at which this server's monotonic clock was 0. Adding `now_ms` gives the current Unix time, which the members exchange to detect clock skew.
+    /// The Unix time, in ms, at which this server's monotonic clock was 0. Adding `now_ms` gives
+    /// the current Unix time, which the members exchange to detect clock skew.
     epoch_ms: Option<u64>,
     /// The warnings about this server's own certificates, which it reports to its peers. `None`
     /// without TLS.
@@ -223,14 +229,17 @@ impl PeerTable {
         peer.is_info_wait_over = false;
     }
 
-    /// Sets `is_info_wait_over` for each peer that connected at least `PEER_INFO_WAIT_MS` ago, and so has had time to report a new address.
+    /// Sets `is_info_wait_over` for each peer that connected at least `PEER_INFO_WAIT_MS` ago, and
+    /// so has had time to report a new address.
     pub(crate) fn expire_info_waits(&mut self, now_ms: u64) {
         for peer in self.records.values_mut().filter(|peer| peer.format.is_some()) {
             peer.is_info_wait_over = now_ms >= peer.linked_ms + PEER_INFO_WAIT_MS;
         }
     }
 
-    /// Returns whether a peer has connected to this server, and has not reported within `PEER_INFO_WAIT_MS` that it has moved. The address in the Raft configuration is then assumed to be its current one, and safe to dial.
+    /// Returns whether a peer has connected to this server, and has not reported within
+    /// `PEER_INFO_WAIT_MS` that it has moved. The address in the Raft configuration is then assumed
+    /// to be its current one, and safe to dial.
     pub(crate) fn has_dialed_from_logged_address(
         &self,
         id: NodeId,
@@ -248,7 +257,8 @@ impl PeerTable {
         peer.is_some_and(|peer| peer.peer_info.as_ref().is_none_or(has_logged_address))
     }
 
-    /// Returns whether another member has ever connected to this process. That shows that the members reach this process, and not another one from which its data directory was copied.
+    /// Returns whether another member has ever connected to this process. That shows that the
+    /// members reach this process, and not another one from which its data directory was copied.
     pub(crate) fn is_dialed(&self, configuration: &Configuration) -> bool {
         self.other_members(configuration).any(|id| self.format_of(id).is_some())
     }
@@ -277,7 +287,8 @@ impl PeerTable {
         self.ids(|peer| peer.is_outdated)
     }
 
-    /// Forgets that a peer's release is too old, if its link is down and it has not connected for `OUTDATED_MS`, so that it has probably stopped. If it returns, it reports its release again.
+    /// Forgets that a peer's release is too old, if its link is down and it has not connected for
+    /// `OUTDATED_MS`, so that it has probably stopped. If it returns, it reports its release again.
     pub(crate) fn forget_outdated(&mut self, now_ms: u64) {
         for peer in self.records.values_mut() {
             peer.is_outdated &= peer.is_link_up || now_ms < peer.linked_ms + OUTDATED_MS;
@@ -291,7 +302,8 @@ impl PeerTable {
         matches!(message, PeerMessage::PeerInfo(_)) || !self.is_outdated(*to)
     }
 
-    /// Returns whether the link to a peer is up. Unlike `is_connected`, this includes a peer that is rejected because its release is too old.
+    /// Returns whether the link to a peer is up. Unlike `is_connected`, this includes a peer that
+    /// is rejected because its release is too old.
     pub(crate) fn is_link_up(&self, id: NodeId) -> bool {
         self.records.get(&id).is_some_and(|peer| peer.is_link_up)
     }

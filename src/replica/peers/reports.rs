@@ -24,7 +24,8 @@ use crate::types::{Configuration, NodeId};
 
 /// The time for which a response counts as fresh. At most one request is sent in this time.
 const FRESH_MS: u64 = 100;
-/// The time for which a member's last report is still shown to clients, so that a member that is slow to send the next one does not appear to be missing.
+/// The time for which a member's last report is still shown to clients, so that a member that is
+/// slow to send the next one does not appear to be missing.
 pub(super) const KEEP_MS: u64 = 3_000;
 /// The interval at which each member is polled for a report, even if no client wants one.
 pub(super) const POLL_MS: u64 = 5_000;
@@ -91,7 +92,9 @@ impl PeerTable {
         limits.fold(own_bytes, usize::min)
     }
 
-    /// Returns a warning event if a non-voter has the lowest memory limit of all members, and that is below 3/4 of `own_bytes`, this server's limit. The leader compacts the history to fit the lowest limit, so that non-voter shortens the history on all members.
+    /// Returns a warning event if a non-voter has the lowest memory limit of all members, and that
+    /// is below 3/4 of `own_bytes`, this server's limit. The leader compacts the history to fit the
+    /// lowest limit, so that non-voter shortens the history on all members.
     pub(crate) fn small_non_voter_warning(
         &self,
         configuration: &Configuration,

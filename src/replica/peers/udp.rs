@@ -13,12 +13,14 @@ use crate::replica::output::ReplicaOutput;
 
 /// The time for which a status report, which arrives over TCP, proves that its sender is running.
 const PROOF_MS: u64 = 2 * POLL_MS;
-/// The least time for which a peer must leave all gossip pings unanswered before the operator is warned that UDP is blocked. A shorter packet loss is not reported.
+/// The least time for which a peer must leave all gossip pings unanswered before the operator is
+/// warned that UDP is blocked. A shorter packet loss is not reported.
 const MIN_SILENCE_MS: u64 = 2 * PROOF_MS;
 /// The least number of unanswered pings for a warning. It is low because a node whose probes fail
 /// pings a member only every few seconds.
 const MIN_PINGS: u64 = 5;
-/// The extra time for which the ack of the last gossip ping is awaited, before the operator is warned that UDP is blocked.
+/// The extra time for which the ack of the last gossip ping is awaited, before the operator is
+/// warned that UDP is blocked.
 const ACK_WAIT_MS: u64 = 3_000;
 /// The least interval between two warnings about one peer.
 const REPEAT_MS: u64 = 300_000;
@@ -26,14 +28,17 @@ const REPEAT_MS: u64 = 300_000;
 /// Decides when to warn that one peer responds over TCP, but to no gossip ping over UDP.
 #[derive(Debug, Default)]
 pub(super) struct UdpWarning {
-    /// The time at which the warning about blocked UDP is logged, unless the peer acks a gossip ping first. `None` until enough pings have gone unanswered for long enough.
+    /// The time at which the warning about blocked UDP is logged, unless the peer acks a gossip
+    /// ping first. `None` until enough pings have gone unanswered for long enough.
     due_ms: Option<u64>,
     /// The earliest time at which the warning about blocked UDP is repeated for this peer.
     muted_until_ms: u64,
 }
 
 impl UdpWarning {
-    /// Returns true if the operator must be warned now that UDP to this peer is blocked. `silence` describes the gossip pings that the peer has not acked. The warning is repeated at most every `REPEAT_MS`.
+    /// Returns true if the operator must be warned now that UDP to this peer is blocked. `silence`
+    /// describes the gossip pings that the peer has not acked. The warning is repeated at most
+    /// every `REPEAT_MS`.
     fn poll_due(&mut self, silence: Option<UnackedPings>, now_ms: u64) -> bool {
         let is_long = silence.is_some_and(|silence| {
             silence.pings >= MIN_PINGS && silence.last_ms >= silence.first_ms + MIN_SILENCE_MS
@@ -70,7 +75,8 @@ impl PeerTable {
         now_ms: u64,
     ) {
         for (&id, peer) in &mut self.records {
-            // Unanswered gossip pings indicate blocked UDP only if the peer is running. So reset their count while the peer does not respond over TCP either.
+            // Unanswered gossip pings indicate blocked UDP only if the peer is running. So reset
+            // their count while the peer does not respond over TCP either.
             if !peer.answers_over_link(now_ms) {
                 gossip.reset_unacked_pings(id);
             }

@@ -18,10 +18,12 @@ use crate::types::{Configuration, NodeId};
 /// The time for which a member's statistics of its clients' calls count as fresh. They change once
 /// per second.
 const FRESH_MS: u64 = 500;
-/// The time for which a member keeps collecting statistics of its clients' calls after the last request from `mokv top`. At other times it collects none.
+/// The time for which a member keeps collecting statistics of its clients' calls after the last
+/// request from `mokv top`. At other times it collects none.
 const COUNT_MS: u64 = 15_000;
 
-/// This server's encoded statistics of its clients' calls for `mokv top`, the time until which it collects them, and the time at which it may next ask the other members for theirs.
+/// This server's encoded statistics of its clients' calls for `mokv top`, the time until which it
+/// collects them, and the time at which it may next ask the other members for theirs.
 #[derive(Debug, Default)]
 pub(super) struct UsageReporting {
     report: Bytes,
@@ -30,7 +32,8 @@ pub(super) struct UsageReporting {
 }
 
 impl PeerTable {
-    /// Asks the other members for the statistics of their clients' calls, at most once per `FRESH_MS`, and keeps this server collecting its own. `mokv top` shows them.
+    /// Asks the other members for the statistics of their clients' calls, at most once per
+    /// `FRESH_MS`, and keeps this server collecting its own. `mokv top` shows them.
     pub(crate) fn request_usage<R>(
         &mut self,
         configuration: &Configuration,
@@ -45,7 +48,9 @@ impl PeerTable {
         }
     }
 
-    /// Handles a request for the statistics of this server's client calls, which `mokv top` shows. Keeps collecting them for another `COUNT_MS`, and returns the latest encoded ones. The result is empty if none were being collected.
+    /// Handles a request for the statistics of this server's client calls, which `mokv top` shows.
+    /// Keeps collecting them for another `COUNT_MS`, and returns the latest encoded ones. The
+    /// result is empty if none were being collected.
     pub(crate) fn usage_requested(&mut self, now_ms: u64) -> Bytes {
         if !self.is_usage_wanted(now_ms) {
             self.usage.report = Bytes::new();

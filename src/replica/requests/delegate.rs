@@ -31,7 +31,9 @@ const MAX_DELEGATED: usize = 1 << 10;
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 impl<R> PendingRequests<R> {
-    /// Returns the leader if it can execute `command` for this follower and send back the result. The caller has found that this follower's log is too full to store and apply the command itself. Puts, lease renewals, and auth and quota commands never qualify.
+    /// Returns the leader if it can execute `command` for this follower and send back the result.
+    /// The caller has found that this follower's log is too full to store and apply the command
+    /// itself. Puts, lease renewals, and auth and quota commands never qualify.
     pub(crate) fn delegate_for(
         &self,
         command: &Command,
@@ -42,7 +44,9 @@ impl<R> PendingRequests<R> {
         let inner = if let Command::AsUser(_, command) = command { &**command } else { command };
         if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) | Command::Quota(_) = inner
         {
-            // The responses to lease renewals and to auth and quota commands are read from this follower's own store. With a full log it cannot apply them, so the responses would be stale.
+            // The responses to lease renewals and to auth and quota commands are read from this
+            // follower's own store. With a full log it cannot apply them, so the responses would be
+            // stale.
             return None;
         }
         let leader = leadership.connected_leader(peers)?;
@@ -65,7 +69,9 @@ impl<R> PendingRequests<R> {
         output.send(leader, PeerMessage::Delegate { id, command });
     }
 
-    /// Queues a command that a follower with a full log has asked this leader to execute for it. If the caller has decided to reject the command with `failure`, sends that to the follower instead.
+    /// Queues a command that a follower with a full log has asked this leader to execute for it. If
+    /// the caller has decided to reject the command with `failure`, sends that to the follower
+    /// instead.
     pub(crate) fn write_delegated(
         &mut self,
         (from, id): (NodeId, u64),
@@ -119,7 +125,9 @@ impl<R> PendingRequests<R> {
         let Some(batch) = self.writes.take_forwarded(from, id) else { return };
         match <[WriteWaiter<R>; 1]>::try_from(batch.waiters) {
             Ok([WriteWaiter::Local(reply)]) => output.written(vec![(reply, applied)]),
-            // A command that the leader executes for this follower has exactly one requester, a client of this server. So only a faulty leader can cause these cases, by sending a result for an ordinary forwarded batch.
+            // A command that the leader executes for this follower has exactly one requester, a
+            // client of this server. So only a faulty leader can cause these cases, by sending a
+            // result for an ordinary forwarded batch.
             Ok(other) => self.fail(other.into(), RequestFailure::OutcomeUnknown, output),
             Err(others) => self.fail(others, RequestFailure::OutcomeUnknown, output),
         }

@@ -46,9 +46,14 @@ const MAX_DOUBLINGS: u32 = 5;
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
 pub(super) struct ForwardingState {
-    /// The time at which this follower suspects that its forwarded writes were lost, if they are still not committed. It then forwards an empty batch. Once that is committed, any earlier batch that is not in the log never will be.
+    /// The time at which this follower suspects that its forwarded writes were lost, if they are
+    /// still not committed. It then forwards an empty batch. Once that is committed, any earlier
+    /// batch that is not in the log never will be.
     overdue_at_ms: u64,
-    /// How often the wait for `overdue_at_ms` is doubled. A follower forwards empty batches to find out whether earlier writes were lost. Each one that the leader acknowledges doubles the wait, so that they do not fill the queue of a leader with a slow disk. A non-empty batch resets it.
+    /// How often the wait for `overdue_at_ms` is doubled. A follower forwards empty batches to find
+    /// out whether earlier writes were lost. Each one that the leader acknowledges doubles the
+    /// wait, so that they do not fill the queue of a leader with a slow disk. A non-empty batch
+    /// resets it.
     doublings: u32,
     /// On the leader: the id of the last proposal from each follower process, the most recent
     /// first.
@@ -56,7 +61,9 @@ pub(super) struct ForwardingState {
 }
 
 impl ForwardingState {
-    /// Records the id of a batch that a follower has forwarded. Returns false if the same or a later batch of that follower's process has already arrived. The batch must then be dropped, because the follower treats a batch as lost once a later one is in the log.
+    /// Records the id of a batch that a follower has forwarded. Returns false if the same or a
+    /// later batch of that follower's process has already arrived. The batch must then be dropped,
+    /// because the follower treats a batch as lost once a later one is in the log.
     fn record_if_newer(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
         if known.is_some_and(|at| self.last_received[at].number >= id.number) {
@@ -76,7 +83,8 @@ impl<R> PendingRequests<R> {
             return;
         };
         if cx.raft.awaits_snapshot() {
-            // This follower is about to get a snapshot from the leader, which would hide whether its forwarded writes were committed. So keep the writes queued until then.
+            // This follower is about to get a snapshot from the leader, which would hide whether
+            // its forwarded writes were committed. So keep the writes queued until then.
             return;
         }
 
@@ -93,7 +101,9 @@ impl<R> PendingRequests<R> {
             }
         }
 
-        // Forwarded writes are overdue, and may have been lost. Forward an empty batch after them. The leader appends batches in order, so once that one is committed, any earlier batch that is not in the log never will be.
+        // Forwarded writes are overdue, and may have been lost. Forward an empty batch after them.
+        // The leader appends batches in order, so once that one is committed, any earlier batch
+        // that is not in the log never will be.
         if now_ms >= self.forwarding.overdue_at_ms
             && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
         {
@@ -108,7 +118,8 @@ impl<R> PendingRequests<R> {
         renewals.or_else(|| self.writes.next_batch(BatchRoute::Link, now_ms))
     }
 
-    /// Forwards a batch of writes and its id to the leader. Also restarts the timer after which this follower sends an empty batch, to find out whether uncommitted batches were lost.
+    /// Forwards a batch of writes and its id to the leader. Also restarts the timer after which
+    /// this follower sends an empty batch, to find out whether uncommitted batches were lost.
     fn send_proposal(
         &mut self,
         leader: NodeId,
@@ -205,7 +216,8 @@ impl<R> PendingRequests<R> {
                 if cx.leadership.leader == Some(from) {
                     self.writes.flow.batch_rejected(batch.class, now_ms);
                 }
-                // With any other failure, the leader has not appended the batch. Queue it to be forwarded again, which cannot apply it twice.
+                // With any other failure, the leader has not appended the batch. Queue it to be
+                // forwarded again, which cannot apply it twice.
                 self.writes.push_rejected(batch);
             }
         }
@@ -215,7 +227,10 @@ impl<R> PendingRequests<R> {
 
 /// The leader's side of forwarding.
 impl<R> PendingRequests<R> {
-    /// Returns whether this server may append a batch that a follower has forwarded, and records the batch's id if so. It must lead in the term that the batch states, and have received no later batch from that follower's process. Otherwise no rejection is sent, because the follower sees in the log that the batch was not committed.
+    /// Returns whether this server may append a batch that a follower has forwarded, and records
+    /// the batch's id if so. It must lead in the term that the batch states, and have received no
+    /// later batch from that follower's process. Otherwise no rejection is sent, because the
+    /// follower sees in the log that the batch was not committed.
     pub(crate) fn accept_proposal(
         &mut self,
         proposal: &ForwardedProposal,
@@ -248,7 +263,9 @@ impl<R> PendingRequests<R> {
     }
 }
 
-/// Tells followers where their forwarded writes are in a newly appended entry, so that they can respond to their clients when they apply it. Only lease renewals need that message. Other batches are logged with an id, which their follower finds in the entry.
+/// Tells followers where their forwarded writes are in a newly appended entry, so that they can
+/// respond to their clients when they apply it. Only lease renewals need that message. Other
+/// batches are logged with an id, which their follower finds in the entry.
 pub(super) fn notify_positions<R>(
     waiters: &mut [WriteWaiter<R>],
     mut batch_position: BatchPosition,

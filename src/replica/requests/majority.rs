@@ -17,7 +17,9 @@ const REPEAT_MS: u64 = 60_000;
 /// Tracks whether this server reaches a majority of the voters.
 #[derive(Debug, Default)]
 pub(super) struct MajorityTracker {
-    /// Set once this server has been connected to a majority of the voters. Before that, its links may still be coming up after a start, so it waits longer before it reports the majority as lost.
+    /// Set once this server has been connected to a majority of the voters. Before that, its links
+    /// may still be coming up after a start, so it waits longer before it reports the majority as
+    /// lost.
     was_reached: bool,
     /// The time since which too few voters are reachable.
     missing_since_ms: Option<u64>,

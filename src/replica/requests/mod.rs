@@ -57,7 +57,8 @@ pub(crate) struct PendingRequests<R> {
     reads: PendingReads<R>,
     forwarding: ForwardingState,
     serving: ServingState,
-    /// Set while the store's data format is below [`StoreFormat::OLDEST_SERVED`]. Requests then wait for the leader to log an upgrade, because that format would ignore leases and users.
+    /// Set while the store's data format is below [`StoreFormat::OLDEST_SERVED`]. Requests then
+    /// wait for the leader to log an upgrade, because that format would ignore leases and users.
     awaits_upgrade: bool,
     /// Set while a maintenance command of this server (a compaction or an upgrade) is queued or in
     /// flight.
@@ -65,16 +66,21 @@ pub(crate) struct PendingRequests<R> {
     /// The term and leader under which this replica last caught up, by applying the index that a
     /// ReadIndex round returned.
     caught_up_in: Option<LeaderEpoch>,
-    /// The last time when this server had a reachable leader and a working disk, or an election was in progress. Once that is longer ago than the call timeout, waiting requests fail, so that their clients can try another member.
+    /// The last time when this server had a reachable leader and a working disk, or an election was
+    /// in progress. Once that is longer ago than the call timeout, waiting requests fail, so that
+    /// their clients can try another member.
     served_at_ms: u64,
     /// The last term with a known leader, and the time when that leader was lost.
     last_leader_loss: (Term, u64),
-    /// Set for a short time after this server has lost leadership, while followers may still be forwarding writes to it. A graceful shutdown waits meanwhile, so that those writes get a response.
+    /// Set for a short time after this server has lost leadership, while followers may still be
+    /// forwarding writes to it. A graceful shutdown waits meanwhile, so that those writes get a
+    /// response.
     is_handing_over: bool,
     /// The term and leader under which this follower has allowed the leader to delay commit
     /// notifications, if it currently does.
     lazy_commit_in: Option<LeaderEpoch>,
-    /// The time until which this follower expects more stale (serializable) reads. Until then, it asks the leader not to delay commit notifications, so that those reads see recent writes.
+    /// The time until which this follower expects more stale (serializable) reads. Until then, it
+    /// asks the leader not to delay commit notifications, so that those reads see recent writes.
     stale_readers_until_ms: u64,
 }
 
@@ -102,7 +108,9 @@ impl<R> PendingRequests<R> {
         self.writes.is_empty() && self.reads.is_empty()
     }
 
-    /// Returns whether a graceful shutdown would leave no request unanswered: none is queued or in flight, and this server has not led so recently that followers may still forward writes to it.
+    /// Returns whether a graceful shutdown would leave no request unanswered: none is queued or in
+    /// flight, and this server has not led so recently that followers may still forward writes to
+    /// it.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_empty() && !self.is_handing_over
     }
@@ -118,7 +126,8 @@ impl<R> PendingRequests<R> {
         self.writes.len_bytes()
     }
 
-    /// Returns an upper bound on the bytes of existing values that the uncommitted writes will copy (puts with `ignore_value`). Those bytes need memory, but are not part of the writes' size.
+    /// Returns an upper bound on the bytes of existing values that the uncommitted writes will copy
+    /// (puts with `ignore_value`). Those bytes need memory, but are not part of the writes' size.
     pub(crate) fn copied_bytes(&self) -> usize {
         self.writes.copied_bytes()
     }
@@ -153,7 +162,8 @@ impl<R> PendingRequests<R> {
         self.awaits_upgrade
     }
 
-    /// Records the store's data format. While that is older than `StoreFormat::OLDEST_SERVED`, requests wait for an upgrade, because such a store would ignore leases and users.
+    /// Records the store's data format. While that is older than `StoreFormat::OLDEST_SERVED`,
+    /// requests wait for an upgrade, because such a store would ignore leases and users.
     pub(crate) fn update_format(&mut self, format: StoreFormat) {
         self.awaits_upgrade = format < StoreFormat::OLDEST_SERVED;
     }
@@ -220,7 +230,9 @@ impl<R> PendingRequests<R> {
         self.forward_writes(cx, now_ms);
     }
 
-    /// Proposes the queued batches of lease renewals: all of them, or only those that need not wait for more renewals, depending on `selection`. Returns true if none is left in the queue and Raft has rejected none.
+    /// Proposes the queued batches of lease renewals: all of them, or only those that need not wait
+    /// for more renewals, depending on `selection`. Returns true if none is left in the queue and
+    /// Raft has rejected none.
     pub(crate) fn propose_renewals(
         &mut self,
         selection: RenewalSelection,
@@ -278,9 +290,12 @@ impl<R> PendingRequests<R> {
         true
     }
 
-    /// Matches the next committed entry with the pending writes, and fails those that it shows can never be committed.
+    /// Matches the next committed entry with the pending writes, and fails those that it shows can
+    /// never be committed.
     ///
-    /// Returns the requesters of the entry's commands, each with the position of its first command in the entry. The second result is an upper bound on the bytes of existing values that those commands will copy (puts with `ignore_value`).
+    /// Returns the requesters of the entry's commands, each with the position of its first command
+    /// in the entry. The second result is an upper bound on the bytes of existing values that those
+    /// commands will copy (puts with `ignore_value`).
     pub(crate) fn committed(
         &mut self,
         entry: &Entry,
@@ -351,7 +366,8 @@ impl<R> PendingRequests<R> {
 
     /// Serves the reads whose index is at most `applied`.
     pub(crate) fn serve_reads(&mut self, applied: Index, cx: &mut ReplicaContext<'_, R>) {
-        // Serve no read while a snapshot from the leader is being installed, because the store is then incomplete.
+        // Serve no read while a snapshot from the leader is being installed, because the store is
+        // then incomplete.
         if !cx.raft.is_installing()
             && !self.awaits_upgrade
             && let Some(replies) = self.reads.take_ready(applied)
@@ -374,7 +390,9 @@ impl<R> PendingRequests<R> {
         cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
-        // Watchers and stale reads on this follower see a write only once it has learned of the commit. So while it has any, the leader must not delay its entries or commit notifications.
+        // Watchers and stale reads on this follower see a write only once it has learned of the
+        // commit. So while it has any, the leader must not delay its entries or commit
+        // notifications.
         let is_observed = store.is_watched() || now_ms < self.stale_readers_until_ms;
         let allows_lazy_commit = !is_observed && !self.awaits_upgrade;
 
@@ -476,7 +494,9 @@ impl<R> PendingRequests<R> {
         self.expire_started(overdue_ms.saturating_sub(backlog_ms), cx.output);
     }
 
-    /// Fails forwarded writes with an unknown outcome if they need a response from the leader, and none is expected any more. That applies to lease renewals that are older than the call timeout, and to writes that were sent to a former leader, once it has had time to respond.
+    /// Fails forwarded writes with an unknown outcome if they need a response from the leader, and
+    /// none is expected any more. That applies to lease renewals that are older than the call
+    /// timeout, and to writes that were sent to a former leader, once it has had time to respond.
     fn expire_forwarded(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
         let timing = cx.raft.timing();
         let leadership = cx.leadership;
@@ -562,7 +582,9 @@ impl<R> PendingRequests<R> {
                 // The follower needs no message, because it finds the outcome in its own log.
                 WriteWaiter::Forwarded { position_notice: PositionNotice::Known, .. } => {}
                 WriteWaiter::Forwarded { from, id, .. } | WriteWaiter::Delegated { from, id } => {
-                    // `ProposalDropped` is not part of the peer protocol. Send `NoLeader` instead, which also means that the batch had no effect, and makes the follower resend it.
+                    // `ProposalDropped` is not part of the peer protocol. Send `NoLeader` instead,
+                    // which also means that the batch had no effect, and makes the follower resend
+                    // it.
                     let failure = if failure == RequestFailure::ProposalDropped {
                         RequestFailure::NoLeader
                     } else {

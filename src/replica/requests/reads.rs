@@ -72,9 +72,13 @@ impl<R> PendingReads<R> {
         self.waiting.push(PendingRead { reply, since_ms });
     }
 
-    /// Begins one ReadIndex round for all waiting reads, and returns its number. Returns `None` if none is needed, or if the last round began so recently that more reads should be collected first.
+    /// Begins one ReadIndex round for all waiting reads, and returns its number. Returns `None` if
+    /// none is needed, or if the last round began so recently that more reads should be collected
+    /// first.
     ///
-    /// `is_current` says whether this server has caught up with the leader. If it has not, and no earlier round is pending, a round begins even without reads. Its read index shows how far the server must apply to catch up.
+    /// `is_current` says whether this server has caught up with the leader. If it has not, and no
+    /// earlier round is pending, a round begins even without reads. Its read index shows how far
+    /// the server must apply to catch up.
     pub(super) fn begin_round(&mut self, is_current: bool, now_ms: u64) -> Option<u64> {
         let needs_proof = !is_current && self.rounds.is_empty() && self.confirmed.is_empty();
         let is_needed = needs_proof || !self.waiting.is_empty();
@@ -121,12 +125,15 @@ impl<R> PendingReads<R> {
         self.waiting = reads;
     }
 
-    /// Returns whether a ReadIndex round was confirmed at an index of at most `applied`, so that its reads can be served.
+    /// Returns whether a ReadIndex round was confirmed at an index of at most `applied`, so that
+    /// its reads can be served.
     pub(super) fn has_ready(&self, applied: Index) -> bool {
         self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
 
-    /// Removes the reads whose read index is at most `applied`, and returns their reply handles. Returns `None` if no ReadIndex round was confirmed at such an index. An empty list means that a round without reads was, which still shows that this server has caught up.
+    /// Removes the reads whose read index is at most `applied`, and returns their reply handles.
+    /// Returns `None` if no ReadIndex round was confirmed at such an index. An empty list means
+    /// that a round without reads was, which still shows that this server has caught up.
     pub(super) fn take_ready(&mut self, applied: Index) -> Option<Vec<R>> {
         let mut replies = None;
         for (_, reads) in self.confirmed.extract_if(.., |index, _| *index <= applied) {

@@ -23,7 +23,9 @@ use crate::replica::failure::NotReadyReason;
 use crate::replica::output::ReplicaOutput;
 use crate::types::{AdaptiveTiming, Index, NodeId};
 
-/// The time for which a follower rejects calls after it has found that its forwarded writes do not reach the leader, in multiples of the call timeout. It then accepts calls again, because only another write can show whether the link works.
+/// The time for which a follower rejects calls after it has found that its forwarded writes do not
+/// reach the leader, in multiples of the call timeout. It then accepts calls again, because only
+/// another write can show whether the link works.
 const UNDELIVERED_TIMEOUTS: u64 = 2;
 /// The least interval between two requests for another leader, in multiples of the call timeout.
 const TRANSFER_REQUEST_TIMEOUTS: u64 = 12;
@@ -31,16 +33,23 @@ const TRANSFER_REQUEST_TIMEOUTS: u64 = 12;
 /// The observations from which this server decides whether it can serve clients.
 #[derive(Debug, Default)]
 pub(super) struct ServingState {
-    /// The highest index that a ReadIndex round has returned. The log is committed at least up to it, so a follower that lacks this entry knows that it is behind.
+    /// The highest index that a ReadIndex round has returned. The log is committed at least up to
+    /// it, so a follower that lacks this entry knows that it is behind.
     committed: Index,
-    /// The last time when log data arrived or was stored, or a ReadIndex round was confirmed. After half a call timeout without any of these, a follower starts a ReadIndex round to check whether it is missing committed entries.
+    /// The last time when log data arrived or was stored, or a ReadIndex round was confirmed. After
+    /// half a call timeout without any of these, a follower starts a ReadIndex round to check
+    /// whether it is missing committed entries.
     informed_ms: u64,
-    /// The last committed entry that was applied or durable here at the previous check. If that index has risen since, the server is making progress, and is not stalled.
+    /// The last committed entry that was applied or durable here at the previous check. If that
+    /// index has risen since, the server is making progress, and is not stalled.
     available: Index,
-    /// The last time when this server stored or applied entries, or had all committed ones. If that is too long ago, it counts as stalled, and as a follower rejects calls so that clients try another member.
+    /// The last time when this server stored or applied entries, or had all committed ones. If that
+    /// is too long ago, it counts as stalled, and as a follower rejects calls so that clients try
+    /// another member.
     progress_ms: u64,
     is_stalled: bool,
-    /// The time until which this follower assumes that its forwarded writes do not reach the leader. It rejects calls meanwhile, so that clients try another member.
+    /// The time until which this follower assumes that its forwarded writes do not reach the
+    /// leader. It rejects calls meanwhile, so that clients try another member.
     undelivered_until_ms: Option<u64>,
     /// On a server that has just created its cluster, the time until which calls wait for the
     /// cluster's first entry. They are not rejected, because no other server could serve them
@@ -65,7 +74,8 @@ impl ServingState {
         self.progress_ms += by_ms;
     }
 
-    /// Stops assuming that forwarded writes do not reach the leader, because a new term may have another leader, whose link works.
+    /// Stops assuming that forwarded writes do not reach the leader, because a new term may have
+    /// another leader, whose link works.
     pub(super) fn term_changed(&mut self) {
         self.undelivered_until_ms = None;
     }
@@ -83,7 +93,9 @@ impl<R> PendingRequests<R> {
         self.serving.is_stalled
     }
 
-    /// Returns whether this follower assumes that its forwarded writes do not reach the leader, because the link broke while they were overdue. It then rejects calls, so that clients try another member.
+    /// Returns whether this follower assumes that its forwarded writes do not reach the leader,
+    /// because the link broke while they were overdue. It then rejects calls, so that clients try
+    /// another member.
     pub(crate) fn is_undelivered(&self) -> bool {
         self.serving.undelivered_until_ms.is_some()
     }
@@ -99,22 +111,29 @@ impl<R> PendingRequests<R> {
         self.serving.majority.missing_since_ms()
     }
 
-    /// Returns whether a majority of the voters has been unreachable for the whole call timeout. Calls are then rejected at once, instead of waiting for a leader.
+    /// Returns whether a majority of the voters has been unreachable for the whole call timeout.
+    /// Calls are then rejected at once, instead of waiting for a leader.
     pub(crate) fn is_majority_wait_over(&self) -> bool {
         self.serving.majority.is_lost_past_call_timeout()
     }
 
-    /// Returns whether this server has just created a cluster, and is still writing that cluster's first log entry. Calls then wait instead of being rejected, because no other server could serve them sooner.
+    /// Returns whether this server has just created a cluster, and is still writing that cluster's
+    /// first log entry. Calls then wait instead of being rejected, because no other server could
+    /// serve them sooner.
     pub(crate) fn awaits_first_entry(&self) -> bool {
         self.serving.bootstrap_until_ms.is_some()
     }
 
-    /// Makes calls wait, for up to half of the call timeout, while this server writes the first log entry of a cluster that it has just created. Otherwise they would be rejected, because the server is not a member until that entry exists.
+    /// Makes calls wait, for up to half of the call timeout, while this server writes the first log
+    /// entry of a cluster that it has just created. Otherwise they would be rejected, because the
+    /// server is not a member until that entry exists.
     pub(crate) fn await_first_entry(&mut self, timing: &AdaptiveTiming, now_ms: u64) {
         self.serving.bootstrap_until_ms = Some(now_ms + timing.call_ms() / 2);
     }
 
-    /// Returns whether this follower has heard nothing about the log for so long that it should ask the leader for a read index. Heartbeats cannot show that it is behind, because their commit index never exceeds the follower's log.
+    /// Returns whether this follower has heard nothing about the log for so long that it should ask
+    /// the leader for a read index. Heartbeats cannot show that it is behind, because their commit
+    /// index never exceeds the follower's log.
     pub(super) fn needs_commit_check(
         &self,
         leadership: &LeadershipView,
@@ -124,9 +143,14 @@ impl<R> PendingRequests<R> {
         !leadership.is_local() && now_ms >= self.serving.informed_ms + raft.timing().call_ms() / 2
     }
 
-    /// Handles a broken link to `peer`. Returns true if this follower now assumes that its forwarded writes do not reach the leader, and rejects calls so that clients try another member.
+    /// Handles a broken link to `peer`. Returns true if this follower now assumes that its
+    /// forwarded writes do not reach the leader, and rejects calls so that clients try another
+    /// member.
     ///
-    /// A link that is merely slow does not break. So if the link to the leader breaks while heartbeats still arrive and forwarded writes have long been unacknowledged, the network is dropping those writes. The assumption expires after a fixed time, because only another large write could show that the link works again.
+    /// A link that is merely slow does not break. So if the link to the leader breaks while
+    /// heartbeats still arrive and forwarded writes have long been unacknowledged, the network is
+    /// dropping those writes. The assumption expires after a fixed time, because only another large
+    /// write could show that the link works again.
     pub(crate) fn link_ended(
         &mut self,
         peer: NodeId,
@@ -151,12 +175,16 @@ impl<R> PendingRequests<R> {
         now_ms >= self.serving.request_transfer_at_ms
     }
 
-    /// Records that this follower has asked for a leadership transfer, because its writes do not reach the leader. It does not ask again soon: the fault may be at its own end, and each transfer pauses the writes of all members.
+    /// Records that this follower has asked for a leadership transfer, because its writes do not
+    /// reach the leader. It does not ask again soon: the fault may be at its own end, and each
+    /// transfer pauses the writes of all members.
     pub(crate) fn transfer_requested(&mut self, timing: &AdaptiveTiming, now_ms: u64) {
         self.serving.request_transfer_at_ms = now_ms + TRANSFER_REQUEST_TIMEOUTS * timing.call_ms();
     }
 
-    /// Re-evaluates the three outages in which this server rejects calls: a majority of the voters is unreachable, committed entries do not reach this server, or its forwarded writes do not reach the leader. `is_dead` returns whether gossip considers a member dead.
+    /// Re-evaluates the three outages in which this server rejects calls: a majority of the voters
+    /// is unreachable, committed entries do not reach this server, or its forwarded writes do not
+    /// reach the leader. `is_dead` returns whether gossip considers a member dead.
     pub(crate) fn update_outage_state(
         &mut self,
         is_dead: impl Fn(NodeId) -> bool,
@@ -179,7 +207,8 @@ impl<R> PendingRequests<R> {
             cx.output.event(ReplicaEvent::NoMajority(missing));
         }
 
-        // A server whose disk is stuck may still apply committed entries from memory. That counts as progress, because it can still serve clients, so it is not reported as stalled.
+        // A server whose disk is stuck may still apply committed entries from memory. That counts
+        // as progress, because it can still serve clients, so it is not reported as stalled.
         let available = raft.available_index();
         let has_advanced = std::mem::replace(&mut serving.available, available) < available;
         if has_advanced

@@ -70,7 +70,8 @@ pub(crate) enum WriteWaiter<R> {
 pub(crate) enum PositionNotice {
     /// The leader must send the position in a message, and has not done so yet.
     Unsent,
-    /// The follower will find the position itself, because the commands are preceded in the log by the id of its batch. They are still queued, and not appended yet.
+    /// The follower will find the position itself, because the commands are preceded in the log by
+    /// the id of its batch. They are still queued, and not appended yet.
     ByBatchId,
     /// The commands are appended. The follower has their position or will find it, and responds to
     /// its clients itself.
@@ -143,7 +144,9 @@ impl<R> WriteBatch<R> {
         self.waiters
     }
 
-    /// Decodes the batch, and returns each requester with one command, so that the writes of this server's clients can be resubmitted one by one. A client has exactly one command. For a follower that has forwarded several, only the last is returned.
+    /// Decodes the batch, and returns each requester with one command, so that the writes of this
+    /// server's clients can be resubmitted one by one. A client has exactly one command. For a
+    /// follower that has forwarded several, only the last is returned.
     pub(crate) fn into_commands(
         self,
     ) -> impl Iterator<Item = (WriteWaiter<R>, Result<Command, CommandError>)> {
@@ -154,7 +157,8 @@ impl<R> WriteBatch<R> {
         })
     }
 
-    /// Converts a forwarded batch into one that waits to be committed, now that its position in the log is known. The encoded commands are dropped, because the log has them.
+    /// Converts a forwarded batch into one that waits to be committed, now that its position in the
+    /// log is known. The encoded commands are dropped, because the log has them.
     pub(super) fn into_proposed(self, batch_position: BatchPosition) -> ProposedBatch<R> {
         let WriteBatch { builder, waiters, since_ms, sent_ms, class, copied_bytes, .. } = self;
         ProposedBatch {
@@ -220,7 +224,8 @@ pub(super) struct ProposedBatch<R> {
 /// All writes that this server has accepted and not yet responded to.
 #[derive(Debug)]
 pub(super) struct PendingWrites<R> {
-    /// The batches of writes that are neither proposed nor forwarded yet, oldest first. New writes join the last batch, unless that is too large or too old.
+    /// The batches of writes that are neither proposed nor forwarded yet, oldest first. New writes
+    /// join the last batch, unless that is too large or too old.
     pub(super) queue: VecDeque<WriteBatch<R>>,
     /// Like `queue`, for the commands that renew leases.
     renewals: VecDeque<WriteBatch<R>>,
@@ -232,14 +237,19 @@ pub(super) struct PendingWrites<R> {
     /// The id of the next forwarded batch.
     next_id: BatchId,
     pub(super) flow: FlowControl,
-    /// The size of the last batch that left the queue. The buffer of a new batch is preallocated according to it.
+    /// The size of the last batch that left the queue. The buffer of a new batch is preallocated
+    /// according to it.
     last_bytes: usize,
-    /// The send time of a forwarded batch whose writes were failed before the leader acknowledged it. It remains as evidence that writes do not reach the leader, until the leader acknowledges any batch.
+    /// The send time of a forwarded batch whose writes were failed before the leader acknowledged
+    /// it. It remains as evidence that writes do not reach the leader, until the leader
+    /// acknowledges any batch.
     given_up_ms: Option<u64>,
 }
 
 impl<R> PendingWrites<R> {
-    /// Returns an empty set of writes. `origin` identifies this process in the ids of its forwarded batches, and must be random. The leader may still answer or commit a batch from before a restart, which must not be mistaken for a batch of this process.
+    /// Returns an empty set of writes. `origin` identifies this process in the ids of its forwarded
+    /// batches, and must be random. The leader may still answer or commit a batch from before a
+    /// restart, which must not be mistaken for a batch of this process.
     pub(super) fn new(origin: u64) -> PendingWrites<R> {
         PendingWrites {
             queue: VecDeque::new(),
@@ -269,20 +279,23 @@ impl<R> PendingWrites<R> {
         forwarded.chain(proposed).sum()
     }
 
-    /// Returns an upper bound on the bytes of existing values that the pending writes will copy (puts with `ignore_value`). Those bytes need memory, but are not part of the writes' size.
+    /// Returns an upper bound on the bytes of existing values that the pending writes will copy
+    /// (puts with `ignore_value`). Those bytes need memory, but are not part of the writes' size.
     pub(super) fn copied_bytes(&self) -> usize {
         let batches = self.queue.iter().chain(self.forwarded.values());
         let proposed = self.proposed.iter().map(|proposed| proposed.copied_bytes);
         batches.map(|batch| batch.copied_bytes).chain(proposed).sum()
     }
 
-    /// Queues a compaction or a format upgrade that this server has initiated, ahead of the writes of clients.
+    /// Queues a compaction or a format upgrade that this server has initiated, ahead of the writes
+    /// of clients.
     pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
         let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
         self.queue.push_front(WriteBatch::of(WriteWaiter::Maintenance, command, since_ms));
     }
 
-    /// Adds a command to the last batch of its queue, or to a new batch if that is full or too old. Lease renewals have their own queue.
+    /// Adds a command to the last batch of its queue, or to a new batch if that is full or too old.
+    /// Lease renewals have their own queue.
     pub(super) fn push(&mut self, waiter: WriteWaiter<R>, command: &Command, now_ms: u64) {
         let class = if command.is_renewal() { BatchClass::Renewals } else { BatchClass::Writes };
         let batch = self.open_batch(class, command.len_bytes(), now_ms);
@@ -328,7 +341,8 @@ impl<R> PendingWrites<R> {
         commands: &Bytes,
         now_ms: u64,
     ) -> Result<(), CommandError> {
-        // Validate the commands before calling `open_batch`, which may add a batch to the queue. Otherwise malformed commands would leave an empty batch there.
+        // Validate the commands before calling `open_batch`, which may add a batch to the queue.
+        // Otherwise malformed commands would leave an empty batch there.
         let mut copied_bytes = 0;
         let mut count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
         if count == 0 && origin.is_none() {
@@ -346,7 +360,8 @@ impl<R> PendingWrites<R> {
         batch.copied_bytes += copied_bytes;
 
         if origin.is_some() {
-            // Count the `Command::Batch` that was added above, because it takes a position in the entry like any other command.
+            // Count the `Command::Batch` that was added above, because it takes a position in the
+            // entry like any other command.
             count += 1;
         }
         let position_notice = origin.map_or(PositionNotice::Unsent, |_| PositionNotice::ByBatchId);
@@ -384,11 +399,14 @@ impl<R> PendingWrites<R> {
 
     /// Takes the next batch of writes other than renewals, or its first part, unless it must wait.
     pub(super) fn next_batch(&mut self, route: BatchRoute, now_ms: u64) -> Option<WriteBatch<R>> {
-        // Return `None` if the queue is empty. New writes join only the last batch, so the first batch can no longer grow if there is another behind it.
+        // Return `None` if the queue is empty. New writes join only the last batch, so the first
+        // batch can no longer grow if there is another behind it.
         let is_closed = self.queue.len().checked_sub(1)? > 0;
         let in_flight = self.in_flight(BatchClass::Writes);
 
-        // Flow control counts the bytes of a batch as in flight until it is committed or acknowledged, which a failed batch never is. So reset each count when no such batch is left, or it would limit later writes forever.
+        // Flow control counts the bytes of a batch as in flight until it is committed or
+        // acknowledged, which a failed batch never is. So reset each count when no such batch is
+        // left, or it would limit later writes forever.
         if self.proposed.is_empty() {
             self.flow.uncommitted.clear();
         }
@@ -408,7 +426,9 @@ impl<R> PendingWrites<R> {
         Some(batch)
     }
 
-    /// Tells flow control whether any batch in flight was sent before `cutoff_ms`. If so, the cluster may have a fault, and later writes stay queued, where they can fail without an unknown outcome.
+    /// Tells flow control whether any batch in flight was sent before `cutoff_ms`. If so, the
+    /// cluster may have a fault, and later writes stay queued, where they can fail without an
+    /// unknown outcome.
     pub(super) fn update_overdue(&mut self, cutoff_ms: u64) {
         let forwarded = self.forwarded.values().map(|batch| batch.sent_ms);
         let proposed = self.proposed.iter().map(|proposed| proposed.sent_ms);
@@ -422,7 +442,8 @@ impl<R> PendingWrites<R> {
         forwarded.chain(proposed).filter(|other| *other == class).count()
     }
 
-    /// Tracks a batch that this leader has appended to its log until it is committed, and counts it against the limit on uncommitted bytes.
+    /// Tracks a batch that this leader has appended to its log until it is committed, and counts it
+    /// against the limit on uncommitted bytes.
     pub(super) fn appended(&mut self, proposed: ProposedBatch<R>, now_ms: u64) {
         let ProposedBatch { batch_position, len_bytes, waiters, .. } = &proposed;
         self.flow.uncommitted.sent(batch_position.index.0, *len_bytes, waiters.len() > 1, now_ms);
@@ -437,22 +458,28 @@ impl<R> PendingWrites<R> {
         }
     }
 
-    /// Returns the send time of the oldest forwarded batch whose receipt the leader has not acknowledged.
+    /// Returns the send time of the oldest forwarded batch whose receipt the leader has not
+    /// acknowledged.
     fn unreceived_since_ms(&self) -> Option<u64> {
         self.flow.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
     }
 
-    /// Returns the send time of a forwarded batch whose receipt the leader has not acknowledged, to detect a link that drops writes. Unlike [`unreceived_since_ms`](PendingWrites::unreceived_since_ms), this also reports, once, a batch whose writes have already been failed.
+    /// Returns the send time of a forwarded batch whose receipt the leader has not acknowledged, to
+    /// detect a link that drops writes. Unlike
+    /// [`unreceived_since_ms`](PendingWrites::unreceived_since_ms), this also reports, once, a
+    /// batch whose writes have already been failed.
     pub(super) fn take_undelivered_ms(&mut self) -> Option<u64> {
         self.given_up_ms.take().or(self.unreceived_since_ms())
     }
 
-    /// Forgets that a forwarded batch never reached the leader of an earlier term, because that says nothing about the link to the new leader.
+    /// Forgets that a forwarded batch never reached the leader of an earlier term, because that
+    /// says nothing about the link to the new leader.
     pub(super) fn term_changed(&mut self) {
         self.given_up_ms = None;
     }
 
-    /// Adds a batch to those that wait for their log entry to be committed, keeping them in log order.
+    /// Adds a batch to those that wait for their log entry to be committed, keeping them in log
+    /// order.
     pub(super) fn insert_proposed(&mut self, batch: ProposedBatch<R>) {
         let position =
             self.proposed.partition_point(|other| other.batch_position <= batch.batch_position);
@@ -507,9 +534,12 @@ impl<R> PendingWrites<R> {
         (id, commands)
     }
 
-    /// Searches a committed entry for the ids of the batches that this process has forwarded, and records their positions, so that their clients get the results when the entry is applied.
+    /// Searches a committed entry for the ids of the batches that this process has forwarded, and
+    /// records their positions, so that their clients get the results when the entry is applied.
     ///
-    /// Returns the requesters of the forwarded batches that can now never be committed. The leader appends a batch only in the term in which it was sent, and only in order. So those are the batches of an earlier term, and those sent before one that is in this entry.
+    /// Returns the requesters of the forwarded batches that can now never be committed. The leader
+    /// appends a batch only in the term in which it was sent, and only in order. So those are the
+    /// batches of an earlier term, and those sent before one that is in this entry.
     pub(super) fn match_proposals(&mut self, entry: &Entry) -> Vec<WriteWaiter<R>> {
         let index = entry.index();
         let term = entry.term();
@@ -572,7 +602,8 @@ impl<R> PendingWrites<R> {
         })
     }
 
-    /// Stops tracking all proposed and forwarded writes, and returns their requesters. The writes may still be committed, so the caller must fail them with an unknown outcome.
+    /// Stops tracking all proposed and forwarded writes, and returns their requesters. The writes
+    /// may still be committed, so the caller must fail them with an unknown outcome.
     pub(super) fn give_up(&mut self) -> Vec<WriteWaiter<R>> {
         self.given_up_ms = self.given_up_ms.or(self.unreceived_since_ms());
         let proposed = self.proposed.drain(..).flat_map(|proposed| proposed.waiters);
@@ -580,7 +611,10 @@ impl<R> PendingWrites<R> {
         proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
     }
 
-    /// Stops tracking the forwarded batches for which `is_lost` returns true, and returns their requesters. This affects only batches that depend on a response from the leader, such as lease renewals. Ordinary writes stay, because the follower learns their outcome from the log.
+    /// Stops tracking the forwarded batches for which `is_lost` returns true, and returns their
+    /// requesters. This affects only batches that depend on a response from the leader, such as
+    /// lease renewals. Ordinary writes stay, because the follower learns their outcome from the
+    /// log.
     pub(super) fn give_up_forwarded(
         &mut self,
         is_lost: impl Fn(NodeId, &WriteBatch<R>) -> bool,
@@ -623,7 +657,9 @@ impl<R> PendingWrites<R> {
             && self.forwarded.is_empty()
     }
 
-    /// Returns the batch to which `len_bytes` of new commands are added. That is the last batch in the queue of `class`, or a new one if the last would get too large, has too many commands, or is too old.
+    /// Returns the batch to which `len_bytes` of new commands are added. That is the last batch in
+    /// the queue of `class`, or a new one if the last would get too large, has too many commands,
+    /// or is too old.
     fn open_batch(
         &mut self,
         class: BatchClass,

@@ -35,7 +35,8 @@ pub struct ClientAcceptor {
     max_connections: usize,
     /// The index of the executor that is chosen next if several have equally few connections.
     next_executor: Cell<usize>,
-    /// Client sockets that were already open when the server replaced its own process with `exec`. They are distributed like new connections, so their clients need not reconnect.
+    /// Client sockets that were already open when the server replaced its own process with `exec`.
+    /// They are distributed like new connections, so their clients need not reconnect.
     inherited: Vec<DetachedSocket>,
 }
 
@@ -46,7 +47,9 @@ pub struct IncomingConnections(pub(super) Receiver<AcceptedConnection>);
 pub(super) struct AcceptedConnection {
     pub(super) socket: DetachedSocket,
     pub(super) services: ListenerServices,
-    /// Counts this connection towards the load of its executor thread until it is dropped. The acceptor reads the reference count of this `Arc` to find the thread with the fewest connections.
+    /// Counts this connection towards the load of its executor thread until it is dropped. The
+    /// acceptor reads the reference count of this `Arc` to find the thread with the fewest
+    /// connections.
     pub(super) count_guard: Arc<()>,
 }
 
@@ -137,7 +140,9 @@ impl ClientAcceptor {
     async fn hand_off(&self, socket: DetachedSocket, services: ListenerServices) {
         let (sender, counter) = &self.executors[self.choose_executor()];
         if self.is_full() {
-            // The server is at its connection limit and has few spare file descriptors, and each connection in the channel uses one. So wait until the executor thread has emptied its channel before sending another.
+            // The server is at its connection limit and has few spare file descriptors, and each
+            // connection in the channel uses one. So wait until the executor thread has emptied its
+            // channel before sending another.
             drop(sender.reserve_many(MAX_QUEUED).await);
         }
 
@@ -153,7 +158,9 @@ impl ClientAcceptor {
         let count = self.executors.len();
         let mut chosen = self.next_executor.get();
 
-        // Below the connection limit, choose the executor thread with the fewest connections. At the limit, keep plain round robin: a thread must then close one of its own connections for each new one, and all threads should share that loss.
+        // Below the connection limit, choose the executor thread with the fewest connections. At
+        // the limit, keep plain round robin: a thread must then close one of its own connections
+        // for each new one, and all threads should share that loss.
         if !self.is_full() {
             let round_robin = (chosen..count).chain(0..chosen);
             chosen = round_robin
@@ -171,16 +178,21 @@ impl ClientAcceptor {
         open_count >= self.max_connections
     }
 
-    /// Returns the number of open connections of an executor thread. Each connection holds one clone of the thread's `Arc`, and the acceptor holds one more, which is subtracted.
+    /// Returns the number of open connections of an executor thread. Each connection holds one
+    /// clone of the thread's `Arc`, and the acceptor holds one more, which is subtracted.
     fn connection_count(&self, executor: usize) -> usize {
         let (_, counter) = &self.executors[executor];
         Arc::strong_count(counter) - 1
     }
 }
 
-/// Returns the APIs to serve on a connection that was accepted before the process re-executed itself. They are those of the listener that matches `local_addr`, the address that the client connected to.
+/// Returns the APIs to serve on a connection that was accepted before the process re-executed
+/// itself. They are those of the listener that matches `local_addr`, the address that the client
+/// connected to.
 ///
-/// The listener with exactly that address is preferred. Otherwise a listener on the same port is used: first one on the wildcard address, then any other, which may be bound at additional addresses.
+/// The listener with exactly that address is preferred. Otherwise a listener on the same port is
+/// used: first one on the wildcard address, then any other, which may be bound at additional
+/// addresses.
 fn services_at<'a>(
     local_addr: &StreamAddress,
     listeners: impl Iterator<Item = (&'a StreamAddress, ListenerServices)>,

@@ -37,10 +37,14 @@ pub trait ServiceBackend: 'static {
     /// before this function returns, or later.
     fn send(&self, call: CallId, input: CallInput);
 
-    /// Returns this thread's table of open calls, which routes each response to the connection that made the call.
+    /// Returns this thread's table of open calls, which routes each response to the connection that
+    /// made the call.
     fn router(&self) -> &OutputRouter;
 
-    /// Detaches a call from its connection, so that further responses to it are discarded. If the service (the layer that executes calls) has not ended the call yet, tells it to: with [`CallInput::Close`] if the client got the last response, and with [`CallInput::Cancel`] otherwise.
+    /// Detaches a call from its connection, so that further responses to it are discarded. If the
+    /// service (the layer that executes calls) has not ended the call yet, tells it to: with
+    /// [`CallInput::Close`] if the client got the last response, and with [`CallInput::Cancel`]
+    /// otherwise.
     fn close(&self, call: Option<CallId>, last_response: LastResponse) {
         if let Some(id) = call.filter(|id| self.router().close(*id)) {
             let input = match last_response {
@@ -51,16 +55,21 @@ pub trait ServiceBackend: 'static {
         }
     }
 
-    /// Passes `output`, such as a response or the end of the call, to the connection that made `call`. Discards it if the connection has already closed the call.
+    /// Passes `output`, such as a response or the end of the call, to the connection that made
+    /// `call`. Discards it if the connection has already closed the call.
     fn deliver(&self, call: CallId, output: CallOutput) {
         let router = self.router();
         if router.deliver(call, output) {
             return;
         }
 
-        // The connection has closed this call, but the service, which executes it, still keeps it open. That happens if the request took a detour through the thread that owns its key, so that the `Close` reached the service first. Send another `Close`, or the call would never end.
+        // The connection has closed this call, but the service, which executes it, still keeps it
+        // open. That happens if the request took a detour through the thread that owns its key, so
+        // that the `Close` reached the service first. Send another `Close`, or the call would never
+        // end.
         //
-        // Sending it can re-enter this function for thousands of other closed calls. Only the outermost invocation sends, so that the recursion cannot overflow the stack.
+        // Sending it can re-enter this function for thousands of other closed calls. Only the
+        // outermost invocation sends, so that the recursion cannot overflow the stack.
         router.pending_closes.borrow_mut().push(call);
         if !router.is_sending_closes.replace(true) {
             let next = || router.pending_closes.borrow_mut().pop();
@@ -75,7 +84,8 @@ pub trait ServiceBackend: 'static {
 /// Maps each call of one executor to its connection, until the service has ended the call.
 pub struct OutputRouter {
     executor: u16,
-    /// A counter that gives each new call a different number, which becomes part of its id. Slots of `routes` are reused, so without it the id of an ended call could refer to a later one.
+    /// A counter that gives each new call a different number, which becomes part of its id. Slots
+    /// of `routes` are reused, so without it the id of an ended call could refer to a later one.
     next_generation: Cell<u32>,
     routes: RefCell<slab::Slab<OutputRoute>>,
     /// The closed calls that need another [`CallInput::Close`].
@@ -96,11 +106,13 @@ struct OutputRoute {
     /// The budget for the request's memory. It is held here because the service keeps the request
     /// even after the client has disconnected.
     _request_bytes: Option<BudgetPermit>,
-    /// Keeps the request alive until the call ends. The request is then freed on the connection's thread, which saves that work on the thread that executes calls.
+    /// Keeps the request alive until the call ends. The request is then freed on the connection's
+    /// thread, which saves that work on the thread that executes calls.
     _envelope: Option<Arc<CallEnvelope>>,
 }
 
-/// The queue in which responses and other results of calls wait until their connection's task runs. It holds at most three items per call.
+/// The queue in which responses and other results of calls wait until their connection's task runs.
+/// It holds at most three items per call.
 pub(super) struct OutputInbox {
     waker: Waker,
     /// Each output, with the number that identifies its call within the connection.
@@ -153,7 +165,10 @@ impl OutputRouter {
         route.is_some_and(|route| route.token.take().is_some())
     }
 
-    /// Queues `output`, such as a response, for the connection that made `call`, or discards it if the connection has closed the call. Returns false if it discarded an output that is not the call's last. The caller must then send `Close`, or the service would keep the call open forever.
+    /// Queues `output`, such as a response, for the connection that made `call`, or discards it if
+    /// the connection has closed the call. Returns false if it discarded an output that is not the
+    /// call's last. The caller must then send `Close`, or the service would keep the call open
+    /// forever.
     fn deliver(&self, call: CallId, output: CallOutput) -> bool {
         let mut routes = self.routes.borrow_mut();
         let OutputRoute { generation, inbox, token, .. } = &routes[call.slot as usize];
@@ -178,7 +193,8 @@ impl OutputInbox {
 
     /// Returns the number of calls that the service has not ended, including closed ones.
     pub(super) fn outstanding_calls(self: &Rc<Self>) -> usize {
-        // Each unfinished call holds one `Rc` of this inbox in its `OutputRoute`. Subtract the one that the connection itself holds.
+        // Each unfinished call holds one `Rc` of this inbox in its `OutputRoute`. Subtract the one
+        // that the connection itself holds.
         Rc::strong_count(self) - 1
     }
 

@@ -43,56 +43,77 @@ pub(super) struct BodyReader<S> {
     /// The number of received bytes whose flow-control window has not been returned to the client
     /// yet.
     withheld_bytes: usize,
-    /// The memory reserved for the extra flow-control window of a pipeline, a stream that carries many calls. The extra window lets the client send large messages without waiting a round trip for each.
+    /// The memory reserved for the extra flow-control window of a pipeline, a stream that carries
+    /// many calls. The extra window lets the client send large messages without waiting a round
+    /// trip for each.
     ahead_permit: Option<BudgetPermit>,
-    /// The memory reserved for received bytes that neither `admission_permit` nor `ahead_permit` accounts for, such as an incomplete small message. If it cannot grow, the call is rejected.
+    /// The memory reserved for received bytes that neither `admission_permit` nor `ahead_permit`
+    /// accounts for, such as an incomplete small message. If it cannot grow, the call is rejected.
     buffer_permit: Option<BudgetPermit>,
-    /// The estimated memory of the last batch of stream messages returned by `poll_messages`. It still counts against the client's memory limit until the batch has been processed.
+    /// The estimated memory of the last batch of stream messages returned by `poll_messages`. It
+    /// still counts against the client's memory limit until the batch has been processed.
     delivered_bytes: usize,
-    /// True if the memory reserved in `admission_permit` belongs to a message that was already returned to the caller, and not to one that is still arriving. No further message is returned until `finish_messages` releases it.
+    /// True if the memory reserved in `admission_permit` belongs to a message that was already
+    /// returned to the caller, and not to one that is still arriving. No further message is
+    /// returned until `finish_messages` releases it.
     is_admitted_message_delivered: bool,
-    /// True if bytes of the body were consumed since the last periodic check for slow clients. A large message without such progress is aborted if other requests wait for its reserved memory.
+    /// True if bytes of the body were consumed since the last periodic check for slow clients. A
+    /// large message without such progress is aborted if other requests wait for its reserved
+    /// memory.
     has_progressed: bool,
     /// The permit from the request budget for a large message. It may still be waiting in the
     /// budget's queue.
     pub(super) admission_permit: Option<BudgetPermit>,
 }
 
-/// Statistics about one connection's requests whose bodies are still arriving. HTTP/2 flow control uses them to size its windows, and to detect requests that block each other.
+/// Statistics about one connection's requests whose bodies are still arriving. HTTP/2 flow control
+/// uses them to size its windows, and to detect requests that block each other.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct UploadStats {
     /// The number of incomplete requests, not counting bidirectional streams.
     pub(super) request_count: usize,
-    /// The number of incomplete requests on all HTTP/2 connections of this thread. If it is high, stream windows are reduced, so that the requests do not fill the server's memory.
+    /// The number of incomplete requests on all HTTP/2 connections of this thread. If it is high,
+    /// stream windows are reduced, so that the requests do not fill the server's memory.
     pub(super) executor_request_count: usize,
-    /// The number of bytes that have yet to arrive for the large requests whose memory is already reserved.
+    /// The number of bytes that have yet to arrive for the large requests whose memory is already
+    /// reserved.
     pub(super) missing_bytes: usize,
-    /// The number of large requests that wait for memory to be reserved for them, and whose client has not sent the whole body yet.
+    /// The number of large requests that wait for memory to be reserved for them, and whose client
+    /// has not sent the whole body yet.
     pub(super) blocked_request_count: usize,
-    /// The number of bytes received so far for the large requests that still wait for memory to be reserved for them.
+    /// The number of bytes received so far for the large requests that still wait for memory to be
+    /// reserved for them.
     pub(super) waiting_bytes: usize,
 }
 
 /// The memory budgets, limits and counters that the request bodies of one connection share.
 pub(super) struct RequestBudgets {
     pub(super) client: IpAddr,
-    /// The memory limit for large requests, shared by all clients. A large message must reserve its size here before the client may send the rest of it.
+    /// The memory limit for large requests, shared by all clients. A large message must reserve its
+    /// size here before the client may send the rest of it.
     pub(super) request_bytes: FairBudget,
-    /// The memory limit for received bytes that have no other reservation, such as small messages and the start of a large one that waits for memory. A call that exceeds it is rejected.
+    /// The memory limit for received bytes that have no other reservation, such as small messages
+    /// and the start of a large one that waits for memory. A call that exceeds it is rejected.
     pub(super) buffer_bytes: FairBudget,
-    /// The memory limit for the extra flow-control window of pipelines, which are streams that carry many calls. Each reserves `pipeline_ahead_bytes` here while it sends large messages.
+    /// The memory limit for the extra flow-control window of pipelines, which are streams that
+    /// carry many calls. Each reserves `pipeline_ahead_bytes` here while it sends large messages.
     window_bytes: FairBudget,
-    /// Counts the memory of large messages that were accepted although `request_bytes` was full, because their waiting blocked a proxy's other calls. It has no limit of its own.
+    /// Counts the memory of large messages that were accepted although `request_bytes` was full,
+    /// because their waiting blocked a proxy's other calls. It has no limit of its own.
     borrowed_bytes: FairBudget,
     /// The extra flow-control window that a pipeline (a stream that carries many calls) gets while
     /// it sends large messages.
     pipeline_ahead_bytes: usize,
-    /// The decoded size up to which a request is read without reserving memory from `request_bytes`.
+    /// The decoded size up to which a request is read without reserving memory from
+    /// `request_bytes`.
     pub(super) small_request_bytes: usize,
     pub(super) txn: TxnLimits,
     /// The size of the received messages that have not been reported to the metrics yet.
     pub(super) received_bytes: usize,
-    /// The work spent on decompressing messages and converting them to protobuf in the current poll of the connection's task, in bytes. Above a limit, the connection yields to others. Limiting the bytes read is not enough, because 2 KiB of gzip can expand to a message of the maximum size.
+    /// The work spent on decompressing messages and converting them to protobuf in the current poll
+    /// of the connection's task, in bytes. Above a limit, the connection yields to others. Limiting
+    /// the bytes read is not enough, because 2 KiB of gzip can expand to a message of the maximum
+    /// size.
     pub(super) work_bytes: usize,
 }
 
@@ -185,7 +206,8 @@ impl<S: RequestBody> BodyReader<S> {
         Poll::Ready(Ok(messages))
     }
 
-    /// Returns how many bytes of the memory limit for large requests are reserved for the batch that `poll_messages` last returned. That is zero if all its messages are small.
+    /// Returns how many bytes of the memory limit for large requests are reserved for the batch
+    /// that `poll_messages` last returned. That is zero if all its messages are small.
     pub(super) fn admitted_bytes(&self) -> usize {
         match &self.admission_permit {
             Some(permit) if self.is_admitted_message_delivered => permit.amount(),
@@ -193,7 +215,8 @@ impl<S: RequestBody> BodyReader<S> {
         }
     }
 
-    /// Releases the memory reserved for the batch that `poll_messages` last returned. Call it once those messages are processed, so that other requests can use the memory.
+    /// Releases the memory reserved for the batch that `poll_messages` last returned. Call it once
+    /// those messages are processed, so that other requests can use the memory.
     pub(super) fn finish_messages(&mut self) {
         if std::mem::take(&mut self.is_admitted_message_delivered) {
             self.admission_permit = None;
@@ -215,7 +238,8 @@ impl<S: RequestBody> BodyReader<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the size up to which a message is read at once. A larger one must first reserve its size from the memory limit for large requests, and may have to wait for that.
+    /// Returns the size up to which a message is read at once. A larger one must first reserve its
+    /// size from the memory limit for large requests, and may have to wait for that.
     fn admission_threshold_bytes(&self, budgets: &RequestBudgets) -> usize {
         match self.method {
             Method::Pipeline => ClientLimits::SMALL_PIPELINE_BYTES,
@@ -223,7 +247,9 @@ impl<S: RequestBody> BodyReader<S> {
         }
     }
 
-    /// Buffers the bytes of a bidirectional stream that arrive while its earlier messages are still being processed, and counts them against the client's memory limit. Grants no new flow-control window, so that a correct client soon stops sending.
+    /// Buffers the bytes of a bidirectional stream that arrive while its earlier messages are still
+    /// being processed, and counts them against the client's memory limit. Grants no new
+    /// flow-control window, so that a correct client soon stops sending.
     pub(super) fn buffer_input(
         &mut self,
         budgets: &RequestBudgets,
@@ -233,22 +259,31 @@ impl<S: RequestBody> BodyReader<S> {
         self.charge_buffered(budgets)
     }
 
-    /// Returns true if a large message holds reserved memory that other requests wait for, but none of its bytes were consumed since this method last ran. The caller then aborts the call. Call it once per periodic check for slow clients, because it resets `has_progressed`.
+    /// Returns true if a large message holds reserved memory that other requests wait for, but none
+    /// of its bytes were consumed since this method last ran. The caller then aborts the call. Call
+    /// it once per periodic check for slow clients, because it resets `has_progressed`.
     pub(super) fn blocks_others(&mut self) -> bool {
-        // While a message waits for memory, its client is not allowed to send. Count that as progress, so that the client gets at least one full check interval after the memory is reserved.
+        // While a message waits for memory, its client is not allowed to send. Count that as
+        // progress, so that the client gets at least one full check interval after the memory is
+        // reserved.
         let is_waiting = self.admission_permit.as_ref().is_some_and(BudgetPermit::is_waiting);
         let has_progressed = std::mem::replace(&mut self.has_progressed, is_waiting);
         !has_progressed && self.admission_permit.as_ref().is_some_and(BudgetPermit::blocks_others)
     }
 
-    /// Releases the memory reserved for the extra flow-control window of a pipeline (a stream that carries many calls), if the stream has been idle since the last periodic check. Other pipelines can then use it. The client keeps the window that it was granted, and its next large message reserves the memory again.
+    /// Releases the memory reserved for the extra flow-control window of a pipeline (a stream that
+    /// carries many calls), if the stream has been idle since the last periodic check. Other
+    /// pipelines can then use it. The client keeps the window that it was granted, and its next
+    /// large message reserves the memory again.
     pub(super) fn release_idle_budget(&mut self) {
         if !self.has_progressed && self.withheld_bytes == 0 {
             self.ahead_permit = None;
         }
     }
 
-    /// Adds the message that is being received to `uploads`, the statistics from which the connection sizes its flow-control windows. Only a large message counts, whether it waits for memory or has reserved it.
+    /// Adds the message that is being received to `uploads`, the statistics from which the
+    /// connection sizes its flow-control windows. Only a large message counts, whether it waits for
+    /// memory or has reserved it.
     pub(super) fn add_to(&self, uploads: &mut UploadStats) {
         match &self.admission_permit {
             Some(queued_permit) if queued_permit.is_waiting() => {
@@ -264,9 +299,12 @@ impl<S: RequestBody> BodyReader<S> {
         }
     }
 
-    /// Accepts or rejects a partly received message that waits for memory, so that it stops blocking the other calls of a proxy's connection.
+    /// Accepts or rejects a partly received message that waits for memory, so that it stops
+    /// blocking the other calls of a proxy's connection.
     ///
-    /// If the message fits in `borrowable_bytes`, accepts it beyond the memory limit for large requests, and subtracts its size. Otherwise cancels its wait and returns false, and the caller must reject the call. Returns true in all other cases, also if no message waits.
+    /// If the message fits in `borrowable_bytes`, accepts it beyond the memory limit for large
+    /// requests, and subtracts its size. Otherwise cancels its wait and returns false, and the
+    /// caller must reject the call. Returns true in all other cases, also if no message waits.
     pub(super) fn stop_waiting(
         &mut self,
         budgets: &RequestBudgets,
@@ -278,7 +316,8 @@ impl<S: RequestBody> BodyReader<S> {
 
         let needed_bytes = self.decoder.needed_bytes(self.admission_threshold_bytes(budgets));
         let Some(left_bytes) = borrowable_bytes.checked_sub(needed_bytes) else {
-            // Stop waiting for memory now, and not only when this reader is dropped. A rejected stream of pipelined calls stays open until its client has read the earlier results.
+            // Stop waiting for memory now, and not only when this reader is dropped. A rejected
+            // stream of pipelined calls stays open until its client has read the earlier results.
             self.admission_permit = None;
             return false;
         };
@@ -290,9 +329,12 @@ impl<S: RequestBody> BodyReader<S> {
         true
     }
 
-    /// Reserves memory from `budgets.buffer_bytes` for the buffered bytes that have no reservation yet, so that a client that ignores flow control cannot exhaust the server's memory. If they do not fit, discards them and fails, and the caller must not read another message.
+    /// Reserves memory from `budgets.buffer_bytes` for the buffered bytes that have no reservation
+    /// yet, so that a client that ignores flow control cannot exhaust the server's memory. If they
+    /// do not fit, discards them and fails, and the caller must not read another message.
     fn charge_buffered(&mut self, budgets: &RequestBudgets) -> Result<(), AbortReason> {
-        // Add up the bytes that already have memory reserved. The reservation of a large message covers only that message, and not the bytes of later messages in the buffer.
+        // Add up the bytes that already have memory reserved. The reservation of a large message
+        // covers only that message, and not the bytes of later messages in the buffer.
         let mut covered_bytes = self.ahead_permit.as_ref().map_or(0, BudgetPermit::amount);
         if !self.is_admitted_message_delivered
             && self.admission_permit.as_ref().is_some_and(|permit| !permit.is_waiting())
@@ -309,21 +351,29 @@ impl<S: RequestBody> BodyReader<S> {
             return Ok(());
         }
 
-        // Free the buffered bytes now, and not only when this reader is dropped. A rejected stream of pipelined calls stays open until its client has read the earlier results.
+        // Free the buffered bytes now, and not only when this reader is dropped. A rejected stream
+        // of pipelined calls stays open until its client has read the earlier results.
         self.decoder.clear();
         Err(Error::Overloaded(OverloadCause::WaitingRequests).into())
     }
 
-    /// Returns how much flow-control window to grant beyond the normal stream window, so that the rest of an incomplete message can arrive without further round trips. A stream of pipelined calls with a large message also gets window for its next messages, if memory can be reserved for them.
+    /// Returns how much flow-control window to grant beyond the normal stream window, so that the
+    /// rest of an incomplete message can arrive without further round trips. A stream of pipelined
+    /// calls with a large message also gets window for its next messages, if memory can be reserved
+    /// for them.
     fn ahead_bytes(&mut self, budgets: &RequestBudgets, needed_bytes: usize) -> usize {
-        // A pipeline is a stream that carries many calls, so more messages follow this one. Reserve memory for them too: if the flow-control window covered only one message at a time, each would cost a round trip.
+        // A pipeline is a stream that carries many calls, so more messages follow this one. Reserve
+        // memory for them too: if the flow-control window covered only one message at a time, each
+        // would cost a round trip.
         if self.method == Method::Pipeline && needed_bytes > budgets.small_request_bytes {
             let permit = || budgets.window_bytes.permit(budgets.client);
             let _fits =
                 self.ahead_permit.get_or_insert_with(permit).resize(budgets.pipeline_ahead_bytes);
         }
 
-        // Grant extra window for the rest of the message only if memory is reserved for it, or the stream is a pipeline of many calls. A body with a large `Content-Length` has no reservation while only a few of its bytes have arrived.
+        // Grant extra window for the rest of the message only if memory is reserved for it, or the
+        // stream is a pipeline of many calls. A body with a large `Content-Length` has no
+        // reservation while only a few of its bytes have arrived.
         let is_covered = self.admission_permit.is_some() || self.method == Method::Pipeline;
         let missing_bytes = if is_covered { self.decoder.missing_bytes() } else { 0 };
         missing_bytes.max(self.ahead_permit.as_ref().map_or(0, BudgetPermit::amount))
@@ -335,7 +385,8 @@ impl<S: RequestBody> BodyReader<S> {
             Poll::Ready(Some(data)) => {
                 self.withheld_bytes += data.len();
                 self.decoder.push(data);
-                // The client nearly always ends the stream in the same frame as its message. Checking for that here saves another poll.
+                // The client nearly always ends the stream in the same frame as its message.
+                // Checking for that here saves another poll.
                 self.has_ended = self.stream.is_end();
             }
             Poll::Ready(None) => self.has_ended = true,
@@ -344,7 +395,9 @@ impl<S: RequestBody> BodyReader<S> {
         Ok(true)
     }
 
-    /// Polls for the next complete message, and grants the client new flow-control window for the bytes consumed. A large message first waits until its size can be reserved from the memory limit for large requests. Returns `None` at the end of a bidirectional stream.
+    /// Polls for the next complete message, and grants the client new flow-control window for the
+    /// bytes consumed. A large message first waits until its size can be reserved from the memory
+    /// limit for large requests. Returns `None` at the end of a bidirectional stream.
     fn poll_admitted_message(
         &mut self,
         budgets: &mut RequestBudgets,
@@ -352,7 +405,8 @@ impl<S: RequestBody> BodyReader<S> {
     ) -> Poll<Result<Option<Bytes>, AbortReason>> {
         let small_bytes = self.admission_threshold_bytes(budgets);
         let work_bytes = &mut budgets.work_bytes;
-        // Yield if this poll of the connection's task has already spent much time on decompressing messages or converting them to protobuf, so that other connections are not starved.
+        // Yield if this poll of the connection's task has already spent much time on decompressing
+        // messages or converting them to protobuf, so that other connections are not starved.
         if *work_bytes >= ClientLimits::MAX_MESSAGE_BYTES && self.decoder.needs_translation() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -364,7 +418,8 @@ impl<S: RequestBody> BodyReader<S> {
                 break is_complete;
             }
         };
-        // A large message waits here until memory is reserved for it. The client gets no new flow-control window meanwhile, so the rest of the message stays in the client.
+        // A large message waits here until memory is reserved for it. The client gets no new
+        // flow-control window meanwhile, so the rest of the message stays in the client.
         let needed_bytes = self.decoder.needed_bytes(small_bytes);
         if needed_bytes > small_bytes || self.admission_permit.is_some() {
             let permit = || budgets.request_bytes.permit(budgets.client);
@@ -377,7 +432,9 @@ impl<S: RequestBody> BodyReader<S> {
             self.decoder.reserve();
         }
 
-        // Grant new flow-control window only for the bytes of the current message. Later messages in the buffer have no memory reserved yet, so the client must not be allowed to send more of them.
+        // Grant new flow-control window only for the bytes of the current message. Later messages
+        // in the buffer have no memory reserved yet, so the client must not be allowed to send more
+        // of them.
         let released_bytes = self.withheld_bytes.saturating_sub(self.decoder.trailing_bytes());
         let ahead_bytes = if is_complete { 0 } else { self.ahead_bytes(budgets, needed_bytes) };
         self.stream.release(released_bytes, ahead_bytes);
@@ -388,7 +445,8 @@ impl<S: RequestBody> BodyReader<S> {
         }
 
         let message = self.decoder.take(small_bytes, &mut budgets.work_bytes)?;
-        // The memory for a message that had to be decompressed or converted to protobuf was reserved by an estimate. Correct the reservation, now that the real size is known.
+        // The memory for a message that had to be decompressed or converted to protobuf was
+        // reserved by an estimate. Correct the reservation, now that the real size is known.
         if let (Some(permit), Some(message)) = (&mut self.admission_permit, &message)
             && self.decoder.needs_translation()
         {

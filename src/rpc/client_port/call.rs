@@ -26,12 +26,15 @@ pub(super) struct OpenCall {
     /// The id by which the service refers to the call. `None` until the request is passed to the
     /// service.
     pub(super) id: Option<CallId>,
-    /// For a request to a health endpoint such as `/readyz`: its checks and their results so far. The checks run one at a time, and this is `Some` while one is running.
+    /// For a request to a health endpoint such as `/readyz`: its checks and their results so far.
+    /// The checks run one at a time, and this is `Some` while one is running.
     pub(super) page: Option<Box<HealthPage>>,
 }
 
 impl OpenCall {
-    /// Returns the metadata with which the call is executed, such as the client's address, its credential and the remaining timeout. `request_bytes` is the size of the request that was read.
+    /// Returns the metadata with which the call is executed, such as the client's address, its
+    /// credential and the remaining timeout. `request_bytes` is the size of the request that was
+    /// read.
     pub(super) fn head(
         &self,
         remote: &RemoteClient,
@@ -52,7 +55,9 @@ impl OpenCall {
             backup_format: self.options.backup_format,
             identity: Some(Arc::clone(&self.source)),
             request_bytes: request_bytes as u32,
-            // `request_ms` is the time that the request took to arrive. A health endpoint such as `/readyz` submits its checks one after another, so its elapsed time is that of earlier checks, and must not count.
+            // `request_ms` is the time that the request took to arrive. A health endpoint such as
+            // `/readyz` submits its checks one after another, so its elapsed time is that of
+            // earlier checks, and must not count.
             request_ms: if self.page.is_some() {
                 0
             } else {

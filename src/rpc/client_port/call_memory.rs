@@ -33,13 +33,16 @@ impl CallMemory {
         }
     }
 
-    /// Reserves memory for one more call than `open_calls`. Returns false if the client's share of the memory limit is used up. A lease renewal (`is_renewal`) may use a larger share, so that leases do not expire because of the client's other calls.
+    /// Reserves memory for one more call than `open_calls`. Returns false if the client's share of
+    /// the memory limit is used up. A lease renewal (`is_renewal`) may use a larger share, so that
+    /// leases do not expire because of the client's other calls.
     pub(super) fn try_reserve_call(&mut self, open_calls: usize, is_renewal: bool) -> bool {
         let bytes = (open_calls + 1) * CALL_BYTES;
         bytes <= self.open_permit.amount() || self.open_permit.resize_for(is_renewal, bytes)
     }
 
-    /// Shrinks the memory reserved for this connection to what `open_calls` calls need, so that other connections can use the rest.
+    /// Shrinks the memory reserved for this connection to what `open_calls` calls need, so that
+    /// other connections can use the rest.
     pub(super) fn shrink(&mut self, open_calls: usize) {
         let _fits = self.open_permit.resize(open_calls * CALL_BYTES);
     }

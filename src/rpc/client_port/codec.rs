@@ -40,7 +40,8 @@ pub(super) enum ResponseEncoder {
 }
 
 impl BodyCodec {
-    /// Converts `error` to the code and message that the client sees. They differ between etcd's API and mökv's own, and the codec and `method` determine which API the client has called.
+    /// Converts `error` to the code and message that the client sees. They differ between etcd's
+    /// API and mökv's own, and the codec and `method` determine which API the client has called.
     pub(super) fn status(self, method: Method, error: &Error) -> ErrorStatus {
         error.status(match self {
             BodyCodec::Grpc { .. } => method.row().api,
@@ -49,7 +50,10 @@ impl BodyCodec {
         })
     }
 
-    /// Returns the response to a call that failed before its response headers were sent. `submitted_method` is the call's method, or `None` if the request was rejected before it was submitted for execution. JSON needs it, because a stream that has started reports errors in a different format.
+    /// Returns the response to a call that failed before its response headers were sent.
+    /// `submitted_method` is the call's method, or `None` if the request was rejected before it was
+    /// submitted for execution. JSON needs it, because a stream that has started reports errors in
+    /// a different format.
     pub(super) fn failure(
         self,
         status: &ErrorStatus,
@@ -92,7 +96,9 @@ impl RequestDecoder {
         }
     }
 
-    /// Returns how much memory to reserve for the next message: an upper bound for its decoded size. While at most `small_bytes` of the message have arrived, may return the size received so far instead, so that no reservation is needed yet.
+    /// Returns how much memory to reserve for the next message: an upper bound for its decoded
+    /// size. While at most `small_bytes` of the message have arrived, may return the size received
+    /// so far instead, so that no reservation is needed yet.
     pub(super) fn needed_bytes(&self, small_bytes: usize) -> usize {
         match self {
             RequestDecoder::Grpc(decoder) => decoder.needed_bytes(small_bytes),
@@ -120,7 +126,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Returns the number of buffered bytes that belong to messages after the next one. The caller grants no flow-control window for those yet.
+    /// Returns the number of buffered bytes that belong to messages after the next one. The caller
+    /// grants no flow-control window for those yet.
     pub(super) fn trailing_bytes(&self) -> usize {
         match self {
             RequestDecoder::Grpc(decoder) => decoder.trailing_bytes(),
@@ -129,7 +136,9 @@ impl RequestDecoder {
         }
     }
 
-    /// Removes and returns the next message, which must be complete. Lease renewals never wait for memory to be reserved, so a compressed one is rejected if it expands to more than `small_bytes`.
+    /// Removes and returns the next message, which must be complete. Lease renewals never wait for
+    /// memory to be reserved, so a compressed one is rejected if it expands to more than
+    /// `small_bytes`.
     pub(super) fn take(
         &mut self,
         small_bytes: usize,
@@ -142,7 +151,9 @@ impl RequestDecoder {
         }
     }
 
-    /// Returns the memory that the buffered bytes use while the decoder waits for more. The gRPC decoder first copies them out of their DATA frame, which could keep a much larger buffer allocated.
+    /// Returns the memory that the buffered bytes use while the decoder waits for more. The gRPC
+    /// decoder first copies them out of their DATA frame, which could keep a much larger buffer
+    /// allocated.
     pub(super) fn retain_buffered(&mut self) -> usize {
         match self {
             RequestDecoder::Grpc(decoder) => decoder.assembler.retain_buffered(),
@@ -151,14 +162,17 @@ impl RequestDecoder {
         }
     }
 
-    /// Frees the buffered request bytes of a gRPC call that was rejected. A bidirectional gRPC stream can stay open after its rejection, to send earlier results. With the other codecs the call ends at once, which frees the buffer anyway.
+    /// Frees the buffered request bytes of a gRPC call that was rejected. A bidirectional gRPC
+    /// stream can stay open after its rejection, to send earlier results. With the other codecs the
+    /// call ends at once, which frees the buffer anyway.
     pub(super) fn clear(&mut self) {
         if let RequestDecoder::Grpc(decoder) = self {
             decoder.assembler = MessageAssembler::default();
         }
     }
 
-    /// Returns true if messages must be decompressed or converted to protobuf. That costs CPU time, so the connection limits how much of it is done before it yields to other tasks.
+    /// Returns true if messages must be decompressed or converted to protobuf. That costs CPU time,
+    /// so the connection limits how much of it is done before it yields to other tasks.
     pub(super) fn needs_translation(&self) -> bool {
         !matches!(self, RequestDecoder::Grpc(GrpcDecoder { is_gzip: false, .. }))
     }
@@ -222,7 +236,10 @@ impl ResponseEncoder {
         }
     }
 
-    /// Returns the last bytes and the trailers of a response that ends with `failure`, or with success if that is `None`. Returns `None` if the format cannot report a failure at this point, as in the middle of a JSON message, so that the response must be aborted. `has_unsent` is true if encoded chunks were discarded without being sent.
+    /// Returns the last bytes and the trailers of a response that ends with `failure`, or with
+    /// success if that is `None`. Returns `None` if the format cannot report a failure at this
+    /// point, as in the middle of a JSON message, so that the response must be aborted.
+    /// `has_unsent` is true if encoded chunks were discarded without being sent.
     pub(super) fn tail(
         &self,
         failure: Option<&ErrorStatus>,

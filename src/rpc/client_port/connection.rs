@@ -38,9 +38,12 @@ use super::slots::{ConnectionSlot, ConnectionUsage};
 use crate::runtime::AsyncTimer;
 use crate::service::ClientLimits;
 
-/// The maximum number of iterations of the connection's read-and-write loop in one poll of its task. The task then yields, so that one client cannot starve the others.
+/// The maximum number of iterations of the connection's read-and-write loop in one poll of its
+/// task. The task then yields, so that one client cannot starve the others.
 const MAX_PASSES: usize = 16;
-/// The number of iterations of the connection's read-and-write loop that one poll of its task may make even after its time limit, [`QUANTUM`], has passed. Two are needed, because the second iteration writes the responses that the first one has queued.
+/// The number of iterations of the connection's read-and-write loop that one poll of its task may
+/// make even after its time limit, [`QUANTUM`], has passed. Two are needed, because the second
+/// iteration writes the responses that the first one has queued.
 const MIN_PASSES: usize = 2;
 
 /// The reason why a connection ended.
@@ -86,7 +89,8 @@ impl ConnectionEnd {
 pub(super) trait HttpTransport {
     type Responder: HttpResponder;
 
-    /// Resets the limit on how much the transport reads before it yields to other connections. Call it at the start of each poll of the connection's task.
+    /// Resets the limit on how much the transport reads before it yields to other connections. Call
+    /// it at the start of each poll of the connection's task.
     fn begin_time_slice(&mut self);
 
     /// Returns the number of bytes that can still be queued for the socket, by all responses
@@ -101,7 +105,8 @@ pub(super) trait HttpTransport {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>>;
 
-    /// Updates flow control and sends the queued bytes, at the end of each poll of the connection's task. Returns the time at which the transport must be polled again, even if nothing arrives.
+    /// Updates flow control and sends the queued bytes, at the end of each poll of the connection's
+    /// task. Returns the time at which the transport must be polled again, even if nothing arrives.
     fn end_time_slice<B: ServiceBackend>(
         &mut self,
         calls: &mut ConnectionCalls<B, Self::Responder>,
@@ -113,7 +118,9 @@ pub(super) trait HttpTransport {
     /// arrived. See [`ConnectionUsage::is_established`].
     fn is_established(&self) -> bool;
 
-    /// Runs the periodic liveness check, and fails if the client is gone or idle for too long. Otherwise returns false if bytes are waiting for the client and it has read none since the previous check, so that the caller can time out a client that does not read.
+    /// Runs the periodic liveness check, and fails if the client is gone or idle for too long.
+    /// Otherwise returns false if bytes are waiting for the client and it has read none since the
+    /// previous check, so that the caller can time out a client that does not read.
     fn tick(
         &mut self,
         usage: ConnectionUsage,
@@ -179,9 +186,11 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         })
     }
 
-    /// Does the connection's pending work, for a limited time. Returns `Ready` when the connection has ended.
+    /// Does the connection's pending work, for a limited time. Returns `Ready` when the connection
+    /// has ended.
     ///
-    /// The socket and the calls are polled with a [`CoalescingWaker`]. It schedules the task again only for a wake that this poll does not handle itself, which avoids needless polls.
+    /// The socket and the calls are polled with a [`CoalescingWaker`]. It schedules the task again
+    /// only for a wake that this poll does not handle itself, which avoids needless polls.
     pub(super) fn poll(&mut self) -> Poll<Result<(), ConnectionEnd>> {
         let waker = self.waker.clone();
         self.coalescing_waker.begin();
@@ -192,7 +201,9 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         end
     }
 
-    /// Does the work of one poll of the connection's task. Checks for a shutdown, timeouts and a request to close, then reads requests and writes responses until no work is left or the time limit is reached. Finally sends the queued bytes, and sets the timer.
+    /// Does the work of one poll of the connection's task. Checks for a shutdown, timeouts and a
+    /// request to close, then reads requests and writes responses until no work is left or the time
+    /// limit is reached. Finally sends the queued bytes, and sets the timer.
     fn run_time_slice(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionEnd>> {
         // Check for eviction before reading new calls, so that the GOAWAY shows the client that
         // those calls were not started and can be retried.
@@ -215,7 +226,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
 
             self.calls.begin_pass(pass_began, self.transport.writable_bytes());
             self.calls.process_outputs();
-            // Forget the wakes recorded so far, because the polls below handle them. Only a wake after this point needs another iteration of the loop.
+            // Forget the wakes recorded so far, because the polls below handle them. Only a wake
+            // after this point needs another iteration of the loop.
             self.coalescing_waker.take_woken();
             if self.transport.poll(&mut self.calls, cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
@@ -235,7 +247,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
 
         let now = Instant::now();
         let transport_due = self.transport.end_time_slice(&mut self.calls, now, cx)?;
-        // Wake the task again if the loop stopped at its limit, or if responses wait and the send buffer has space again. No I/O event would wake it for that work.
+        // Wake the task again if the loop stopped at its limit, or if responses wait and the send
+        // buffer has space again. No I/O event would wake it for that work.
         if !is_idle || self.calls.has_ready_responses() && self.transport.writable_bytes() > 0 {
             cx.waker().wake_by_ref();
         }
@@ -271,7 +284,9 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
                 return Err(ConnectionEnd::ResponsesUnread);
             }
 
-            // During a shutdown, some clients ignore GOAWAY while they have no open call. Close a connection once it has been idle for `tick_ms`, so that it does not delay the shutdown.
+            // During a shutdown, some clients ignore GOAWAY while they have no open call. Close a
+            // connection once it has been idle for `tick_ms`, so that it does not delay the
+            // shutdown.
             if self.drain_deadline.is_some() && !usage.is_busy && now >= usage.last_used + tick {
                 return Err(ConnectionEnd::Draining);
             }
@@ -283,7 +298,8 @@ impl<B: ServiceBackend, T: HttpTransport> ClientConnection<B, T> {
         }
     }
 
-    /// Sets the timer so that the task is woken for the next deadline or periodic check. Firing early is harmless, so a running timer is replaced only by an earlier one.
+    /// Sets the timer so that the task is woken for the next deadline or periodic check. Firing
+    /// early is harmless, so a running timer is replaced only by an earlier one.
     fn set_alarm(&mut self, transport_due: Option<Instant>, now: Instant, cx: &mut Context<'_>) {
         let due = [self.calls.next_deadline(), self.drain_deadline, transport_due]
             .into_iter()

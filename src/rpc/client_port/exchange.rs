@@ -31,7 +31,9 @@ pub(super) trait RequestBody {
     /// Returns true if it is known that no further bytes follow.
     fn is_end(&self) -> bool;
 
-    /// Reports that `bytes` of the body were consumed, so that flow control lets the client send as many more. The client may also send `ahead_bytes` beyond its normal window, which saves round trips for a large message.
+    /// Reports that `bytes` of the body were consumed, so that flow control lets the client send as
+    /// many more. The client may also send `ahead_bytes` beyond its normal window, which saves
+    /// round trips for a large message.
     fn release(&mut self, bytes: usize, ahead_bytes: usize);
 }
 

@@ -193,10 +193,12 @@ async fn serve_connection<B: ServiceBackend>(
     slot: &Rc<ConnectionSlot>,
     port: &Rc<PortState<B>>,
 ) -> Result<(), ConnectionEnd> {
-    // `ConnectionScheduler::run` always polls this future with the same waker, so the connection can fetch it once and keep it.
+    // `ConnectionScheduler::run` always polls this future with the same waker, so the connection
+    // can fetch it once and keep it.
     let task = current_waker().await;
 
-    // Until the starting server knows a leader, withhold the HTTP/2 preface from gRPC clients that wait for it, as etcd does. They then wait or use another server, instead of getting errors.
+    // Until the starting server knows a leader, withhold the HTTP/2 preface from gRPC clients that
+    // wait for it, as etcd does. They then wait or use another server, instead of getting errors.
     if services.grpc && port.config.startup_gate.is_holding() {
         let held = async {
             port.config.startup_gate.hold(stream.socket(), services.scheme).await;

@@ -34,7 +34,8 @@ pub struct PortConfig {
     pub jwt: Option<Arc<JwtKeys>>,
     /// The counters with which all executors together enforce the limits on connections and memory.
     pub totals: SharedUsageCounters,
-    /// Leaves the connections of gRPC clients unread until the starting server knows a leader, so that they wait instead of getting errors.
+    /// Leaves the connections of gRPC clients unread until the starting server knows a leader, so
+    /// that they wait instead of getting errors.
     pub startup_gate: StartupGate,
 }
 
@@ -76,17 +77,25 @@ pub(super) struct PortState<B> {
     pub(super) observer: Rc<dyn CallObserver>,
     pub(super) config: PortConfig,
     pub(super) limits: ClientLimits,
-    /// The memory limit for large requests. Each must reserve its size here before it is read in full, and waits if there is no room. See [`ClientLimits::request_bytes`].
+    /// The memory limit for large requests. Each must reserve its size here before it is read in
+    /// full, and waits if there is no room. See [`ClientLimits::request_bytes`].
     pub(super) request_bytes: FairBudget,
-    /// The memory limit for open calls, for the received bytes of requests that wait for memory, and for small unread responses. New calls are rejected when it is reached. See [`ClientLimits::buffer_bytes`].
+    /// The memory limit for open calls, for the received bytes of requests that wait for memory,
+    /// and for small unread responses. New calls are rejected when it is reached. See
+    /// [`ClientLimits::buffer_bytes`].
     pub(super) buffer_bytes: FairBudget,
-    /// The memory limit for the extra flow-control window that lets a pipeline (a stream that carries many calls) send large messages without a round trip for each. See [`ClientLimits::window_bytes`].
+    /// The memory limit for the extra flow-control window that lets a pipeline (a stream that
+    /// carries many calls) send large messages without a round trip for each. See
+    /// [`ClientLimits::window_bytes`].
     pub(super) window_bytes: FairBudget,
-    /// Counts the memory of large requests that were accepted although `request_bytes` was full, because their waiting blocked a proxy's other calls. It has no limit of its own.
+    /// Counts the memory of large requests that were accepted although `request_bytes` was full,
+    /// because their waiting blocked a proxy's other calls. It has no limit of its own.
     pub(super) borrowed_bytes: FairBudget,
-    /// The number of requests whose bodies are still arriving, on all HTTP/2 connections of this thread. When it is high, connections reduce their flow-control windows to save memory.
+    /// The number of requests whose bodies are still arriving, on all HTTP/2 connections of this
+    /// thread. When it is high, connections reduce their flow-control windows to save memory.
     pub(super) incomplete_requests: Cell<usize>,
-    /// The id given to the newest connection of this thread. The memory limits for requests use these ids to tell apart the connections from one client address.
+    /// The id given to the newest connection of this thread. The memory limits for requests use
+    /// these ids to tell apart the connections from one client address.
     pub(super) last_connection_number: Cell<u64>,
     /// Cancelled when the server starts to drain.
     pub(super) drain: CancellationToken,
@@ -99,10 +108,12 @@ pub(super) struct RemoteClient {
     pub(super) origin: IpAddr,
     pub(super) services: ListenerServices,
     pub(super) access: AccessLevel,
-    /// The user that the client's certificate authenticates, as a hash of its common name. `None` without a certificate, or if the server does not treat common names as user names.
+    /// The user that the client's certificate authenticates, as a hash of its common name. `None`
+    /// without a certificate, or if the server does not treat common names as user names.
     pub(super) user: Option<UserNameHash>,
     pub(super) is_encrypted: bool,
-    /// The client's address, the common name of its certificate and its user agent, for logs and metrics. The user agent is that of the most recent call.
+    /// The client's address, the common name of its certificate and its user agent, for logs and
+    /// metrics. The user agent is that of the most recent call.
     pub(super) source: Arc<ClientIdentity>,
 }
 
@@ -115,7 +126,9 @@ impl RemoteClient {
         tls: Option<&TlsContext>,
     ) -> RemoteClient {
         let certificate = stream.certificate();
-        // Administrative calls, such as membership changes, can be restricted to certain certificates. A listener that accepts plaintext cannot require a certificate, so that restriction does not apply to a client without one there.
+        // Administrative calls, such as membership changes, can be restricted to certain
+        // certificates. A listener that accepts plaintext cannot require a certificate, so that
+        // restriction does not apply to a client without one there.
         let allows_anonymous = certificate.is_none() && services.scheme != ListenerScheme::Tls;
         let is_admin = allows_anonymous || tls.is_none_or(|tls| tls.is_admin(certificate));
 

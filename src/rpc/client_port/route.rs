@@ -56,7 +56,8 @@ pub(super) struct CallOptions {
 }
 
 impl CallOptions {
-    /// The options of the internal calls that a health endpoint such as `/readyz` makes for its checks. They use the server's own credential, and not the client's.
+    /// The options of the internal calls that a health endpoint such as `/readyz` makes for its
+    /// checks. They use the server's own credential, and not the client's.
     pub(super) const PAGE: CallOptions = CallOptions {
         method: HealthPage::METHOD,
         codec: BodyCodec::Json,

@@ -13,32 +13,42 @@ use std::time::{Duration, Instant};
 
 use crate::service::ClientLimits;
 
-/// Limits the search for a connection to close when the connection limit is reached. The search examines this many of the newest connections, which include the unfinished handshakes, and as many more from a position that advances each time. Examining all would let a flood of connections keep the thread busy.
+/// Limits the search for a connection to close when the connection limit is reached. The search
+/// examines this many of the newest connections, which include the unfinished handshakes, and as
+/// many more from a position that advances each time. Examining all would let a flood of
+/// connections keep the thread busy.
 const SAMPLE_SIZE: usize = 512;
 
-/// Tracks one thread's connections against the server's connection limit, and chooses which one to close when a new connection exceeds it.
+/// Tracks one thread's connections against the server's connection limit, and chooses which one to
+/// close when a new connection exceeds it.
 #[derive(Default)]
 pub(super) struct ConnectionSlots {
     open: BTreeMap<u64, Rc<ConnectionSlot>>,
-    /// The number of open client connections on all threads together, which the connection limit applies to. A connection stops counting as soon as it is chosen to be closed.
+    /// The number of open client connections on all threads together, which the connection limit
+    /// applies to. A connection stops counting as soon as it is chosen to be closed.
     total_open: Arc<AtomicUsize>,
     /// The number of connections of each client address on this executor. Addresses without any are
     /// absent.
     count_by_client: BTreeMap<IpAddr, usize>,
     next_number: u64,
-    /// The key in `open` at which the next search for a connection to close begins. Each search examines only some connections, so this advances to cover all of them over time.
+    /// The key in `open` at which the next search for a connection to close begins. Each search
+    /// examines only some connections, so this advances to cover all of them over time.
     sample_from: u64,
 }
 
-/// The record of one connection that counts towards the connection limit. It holds what is needed to choose a connection to close at that limit, and to tell it to close.
+/// The record of one connection that counts towards the connection limit. It holds what is needed
+/// to choose a connection to close at that limit, and to tell it to close.
 pub(super) struct ConnectionSlot {
     number: u64,
-    /// The client's address. At the connection limit, the address with the most connections is the first to lose an established one.
+    /// The client's address. At the connection limit, the address with the most connections is the
+    /// first to lose an established one.
     pub(super) origin: IpAddr,
     pub(super) usage: Cell<ConnectionUsage>,
     /// True if the connection must close, because a new connection has taken its slot.
     pub(super) is_evicted: Cell<bool>,
-    /// Wakes the connection's task when it must close to make room for a new connection. This waker skips the queue that shares time among clients, so that the file descriptor is freed at once.
+    /// Wakes the connection's task when it must close to make room for a new connection. This waker
+    /// skips the queue that shares time among clients, so that the file descriptor is freed at
+    /// once.
     pub(super) task: RefCell<Option<Waker>>,
 }
 
@@ -69,7 +79,8 @@ impl ConnectionSlots {
         now: Instant,
     ) -> Option<Rc<ConnectionSlot>> {
         let is_full = self.total_open.fetch_add(1, Ordering::Relaxed) >= limits.max_connections;
-        // At the connection limit, a thread must close one of its own connections to accept a new one. A thread that has none exceeds the limit instead, or it could never serve a client.
+        // At the connection limit, a thread must close one of its own connections to accept a new
+        // one. A thread that has none exceeds the limit instead, or it could never serve a client.
         if is_full && !self.open.is_empty() {
             let min_idle = Duration::from_millis(limits.min_idle_ms);
             let Some(evicted) = self.choose_victim(origin, min_idle, now) else {
@@ -115,9 +126,12 @@ impl ConnectionSlots {
         self.count_by_client.get(&origin).copied().unwrap_or(0)
     }
 
-    /// Chooses the connection to close at the connection limit, to make room for a new one from the address `requester`. Returns `None` if none may be closed.
+    /// Chooses the connection to close at the connection limit, to make room for a new one from the
+    /// address `requester`. Returns `None` if none may be closed.
     ///
-    /// Prefers an unfinished handshake, then a connection of the address with the most connections, then an idle connection. If `requester` itself has the most connections, only an idle connection of its own may be closed.
+    /// Prefers an unfinished handshake, then a connection of the address with the most connections,
+    /// then an idle connection. If `requester` itself has the most connections, only an idle
+    /// connection of its own may be closed.
     fn choose_victim(
         &mut self,
         requester: IpAddr,
@@ -130,7 +144,8 @@ impl ConnectionSlots {
         self.sample_from = rotating.clone().last()?.number + 1;
         let sample = self.open.values().rev().take(SAMPLE_SIZE).chain(rotating);
 
-        // Find the address with the most connections. Take one from it only if it has at least two more than the new connection's address, or the two would just swap places.
+        // Find the address with the most connections. Take one from it only if it has at least two
+        // more than the new connection's address, or the two would just swap places.
         let top_client = sample
             .clone()
             .map(|slot| slot.origin)
@@ -139,7 +154,10 @@ impl ConnectionSlots {
             .filter(|origin| self.connection_count(*origin) > self.connection_count(requester) + 1);
         let prefers_own = top_client.is_none() && self.connection_count(requester) > 0;
 
-        // Rank each connection by `(is_protected, usage)`; the lowest is closed. A protected connection may be closed only if it is idle. Unprotected are those of the address with the most connections, or of `requester` if no address has clearly more. So are unfinished handshakes, unless `requester` should give up a connection of its own.
+        // Rank each connection by `(is_protected, usage)`; the lowest is closed. A protected
+        // connection may be closed only if it is idle. Unprotected are those of the address with
+        // the most connections, or of `requester` if no address has clearly more. So are unfinished
+        // handshakes, unless `requester` should give up a connection of its own.
         let eviction_rank = |slot: &&Rc<ConnectionSlot>| {
             let usage = slot.usage.get();
             let top_client = top_client.unwrap_or(requester);

@@ -25,11 +25,16 @@ use crate::runtime::{AsyncTimer, StreamSocket};
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The type of the frame that begins an HTTP/2 request.
 const HEADERS: u8 = 1;
-/// The maximum number of bytes that are peeked at to decide whether a client is waiting for the server's HTTP/2 preface. A client that has sent more is served at once, even while the server starts.
+/// The maximum number of bytes that are peeked at to decide whether a client is waiting for the
+/// server's HTTP/2 preface. A client that has sent more is served at once, even while the server
+/// starts.
 const PEEK_BYTES: usize = 4 << 10;
-/// The initial delay between two checks whether a client, whose connection is left unread during startup, has sent a request. A timer is needed because the checks only peek: the bytes stay unread, so the socket's readiness does not always signal new ones.
+/// The initial delay between two checks whether a client, whose connection is left unread during
+/// startup, has sent a request. A timer is needed because the checks only peek: the bytes stay
+/// unread, so the socket's readiness does not always signal new ones.
 const MIN_PEEK_DELAY: Duration = Duration::from_millis(1);
-/// The longest delay between two checks whether a client, whose connection is left unread during startup, has sent a request. The delay doubles after each check.
+/// The longest delay between two checks whether a client, whose connection is left unread during
+/// startup, has sent a request. The delay doubles after each check.
 const MAX_PEEK_DELAY: Duration = Duration::from_secs(1);
 
 /// The extensions in every TLS ClientHello from rustls: `status_request`, `supported_groups`,
@@ -41,7 +46,9 @@ const RUSTLS_ALWAYS: [u16; 6] = [5, 10, 13, 16, 23, 43];
 /// `certificate_authorities` and `key_share`.
 const RUSTLS_OPTIONAL: [u16; 9] = [0, 11, 20, 27, 35, 41, 45, 47, 51];
 
-/// Leaves the connections of gRPC clients unread until the starting server knows a leader, so that they wait or use another server instead of getting errors. Clones share the state, also between threads. The default value delays no connection.
+/// Leaves the connections of gRPC clients unread until the starting server knows a leader, so that
+/// they wait or use another server instead of getting errors. Clones share the state, also between
+/// threads. The default value delays no connection.
 #[derive(Clone, Debug, Default)]
 pub struct StartupGate {
     is_holding: Arc<AtomicBool>,
@@ -49,27 +56,33 @@ pub struct StartupGate {
 }
 
 impl StartupGate {
-    /// Returns a gate that leaves the connections of gRPC clients unread until [`StartupGate::release`] is called.
+    /// Returns a gate that leaves the connections of gRPC clients unread until
+    /// [`StartupGate::release`] is called.
     #[must_use]
     pub fn holding() -> StartupGate {
         StartupGate { is_holding: Arc::new(true.into()), released: CancellationToken::new() }
     }
 
-    /// Starts serving the connections that were left unread during startup, and all future ones. Call it once a leader is known.
+    /// Starts serving the connections that were left unread during startup, and all future ones.
+    /// Call it once a leader is known.
     pub fn release(&self) {
         self.is_holding.store(false, Ordering::Relaxed);
         self.released.cancel();
     }
 
-    /// Returns true while the server is still starting, so that new connections of gRPC clients are left unread.
+    /// Returns true while the server is still starting, so that new connections of gRPC clients are
+    /// left unread.
     #[must_use]
     pub fn is_holding(&self) -> bool {
         self.is_holding.load(Ordering::Relaxed)
     }
 
-    /// Leaves `socket` unread until the server has finished starting. Returns earlier if the client disconnects, or sends a request without waiting for the server's HTTP/2 preface, as health probes do.
+    /// Leaves `socket` unread until the server has finished starting. Returns earlier if the client
+    /// disconnects, or sends a request without waiting for the server's HTTP/2 preface, as health
+    /// probes do.
     pub(super) async fn hold(&self, socket: &StreamSocket, scheme: ListenerScheme) {
-        // A restored server re-executes itself to join its cluster. Let the socket survive that `exec`, so that the waiting client does not see its connection close.
+        // A restored server re-executes itself to join its cluster. Let the socket survive that
+        // `exec`, so that the waiting client does not see its connection close.
         let _kept = InheritableSocket::new(socket);
         let needs_response = async {
             let mut first_bytes = vec![0; PEEK_BYTES];

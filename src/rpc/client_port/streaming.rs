@@ -17,7 +17,9 @@ use crate::service::{BudgetPermit, CallInput, Method, Response};
 /// bidirectional.
 pub(super) struct StreamingResponse<R: HttpResponder> {
     pub(super) writer: ResponseWriter<R>,
-    /// True while the response headers are held back until the call's handler has produced a first result. A stream that the handler rejects then ends with a single HEADERS frame, as on etcd. Erlang's `eetcd` notices no other form of rejection.
+    /// True while the response headers are held back until the call's handler has produced a first
+    /// result. A stream that the handler rejects then ends with a single HEADERS frame, as on etcd.
+    /// Erlang's `eetcd` notices no other form of rejection.
     pub(super) is_head_deferred: bool,
     /// The next response. It is encoded only when the socket's send buffer has space.
     pub(super) response: Option<Response>,
@@ -26,7 +28,8 @@ pub(super) struct StreamingResponse<R: HttpResponder> {
     pub(super) requests: Option<BodyReader<R::Body>>,
     /// True if the service has asked for the client's next messages, and has not got them yet.
     pub(super) service_wants_messages: bool,
-    /// Counts a small unsent response against the client's memory limit. A large response needs no such permit, because its memory is reserved when it is produced.
+    /// Counts a small unsent response against the client's memory limit. A large response needs no
+    /// such permit, because its memory is reserved when it is produced.
     pub(super) buffer_permit: BudgetPermit,
 }
 
@@ -35,14 +38,17 @@ pub(super) struct StreamingResponse<R: HttpResponder> {
 pub(super) enum NextStep {
     /// Wait for the next output of the service.
     Wait,
-    /// Ask the call's handler for the next response, with [`CallInput::Credit`]. The handler waits for that before each further response, so responses cannot pile up for a slow client.
+    /// Ask the call's handler for the next response, with [`CallInput::Credit`]. The handler waits
+    /// for that before each further response, so responses cannot pile up for a slow client.
     Credit,
     /// End the call with success.
     Finish,
 }
 
 impl<R: HttpResponder> StreamingResponse<R> {
-    /// Sends as much of the response as the client's flow-control window allows. Returns what the caller must pass to the call's handler next: the client's new messages, or a request for the next response. Returns `None` when the response is complete.
+    /// Sends as much of the response as the client's flow-control window allows. Returns what the
+    /// caller must pass to the call's handler next: the client's new messages, or a request for the
+    /// next response. Returns `None` when the response is complete.
     pub(super) fn poll(
         &mut self,
         method: Method,

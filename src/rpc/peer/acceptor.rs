@@ -228,7 +228,9 @@ impl PeerAcceptor {
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
 
         if is_peer && hello.purpose.is_too_old(hello.latest_format) {
-            // The peer's release is too old, so its connection for Raft messages is rejected below. If it belongs to this cluster, first report its store format through `peer_linked`, so that the log can name the member that needs an upgrade.
+            // The peer's release is too old, so its connection for Raft messages is rejected below.
+            // If it belongs to this cluster, first report its store format through `peer_linked`,
+            // so that the log can name the member that needs an upgrade.
             if hello.validate(self.local.node, self.local.cluster.get()).is_ok() {
                 self.local.events.peer_linked(hello.from, hello.latest_format);
             }
@@ -278,7 +280,9 @@ impl PeerAcceptor {
     /// acceptable, or that role is at its limit.
     fn assign_role(&self, id: ConnectionId, hello: &PeerHello) -> Result<(), HandshakeRejection> {
         let checked = hello.validate(self.local.node, self.local.cluster.get());
-        // This server has not joined a cluster, but a member of one has dialed it by its node id. Report that before rejecting the connection: it shows that the dialer's cluster has added this server.
+        // This server has not joined a cluster, but a member of one has dialed it by its node id.
+        // Report that before rejecting the connection: it shows that the dialer's cluster has added
+        // this server.
         if let (Err(HandshakeRejection::NotMember), Some(cluster), Some(_)) =
             (checked, hello.cluster, hello.to)
         {
@@ -313,7 +317,8 @@ impl PeerAcceptor {
         if open_count >= limit {
             return Err(HandshakeRejection::Busy);
         }
-        // The entry is gone if this connection was closed in the meantime, because too many connections were in their handshake at once.
+        // The entry is gone if this connection was closed in the meantime, because too many
+        // connections were in their handshake at once.
         inbound.get_mut(&id).ok_or(HandshakeRejection::Busy)?.role = role;
         Ok(())
     }

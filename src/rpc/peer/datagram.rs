@@ -30,9 +30,12 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The UDP sockets of a server, one for each of its addresses.
 pub(super) struct PacketSockets {
-    /// The UDP socket that was bound at startup. Unlike the others, it stays open even if the machine loses its address.
+    /// The UDP socket that was bound at startup. Unlike the others, it stays open even if the
+    /// machine loses its address.
     first: Rc<UdpSocket>,
-    /// The UDP sockets at the other addresses of the server's host name. The references are weak, so that a socket closes when the future that receives from it is dropped, as happens when its address goes away.
+    /// The UDP sockets at the other addresses of the server's host name. The references are weak,
+    /// so that a socket closes when the future that receives from it is dropped, as happens when
+    /// its address goes away.
     extra: RefCell<Vec<Weak<UdpSocket>>>,
     host: HostAddresses,
 }
@@ -55,7 +58,9 @@ impl PacketSockets {
         or(serve_extra, receive(local, &self.first)).await;
     }
 
-    /// Returns the sockets from which gossip packets may be sent. The socket that was bound at startup stays open even if the host name no longer resolves to its address. It is left out then, unless it is the only one.
+    /// Returns the sockets from which gossip packets may be sent. The socket that was bound at
+    /// startup stays open even if the host name no longer resolves to its address. It is left out
+    /// then, unless it is the only one.
     pub(super) fn usable(&self) -> Vec<Rc<UdpSocket>> {
         let mut sockets = Vec::from_iter(self.extra.borrow().iter().filter_map(Weak::upgrade));
         if sockets.is_empty() || self.host.current().contains(&self.first.local.ip()) {

@@ -62,7 +62,9 @@ pub(super) async fn dial_with_hello(
                 return Ok(connection);
             }
             Err(error @ PeerConnectionError::Fenced(_)) => return Err(error),
-            // The name has several addresses, and an earlier one has already failed. Keep that error: "connection refused" would report the peer as dead, although it may be running at the earlier address.
+            // The name has several addresses, and an earlier one has already failed. Keep that
+            // error: "connection refused" would report the peer as dead, although it may be running
+            // at the earlier address.
             Err(error) if error.is_connection_refused() && last_error.is_some() => {}
             Err(error) => last_error = Some(error),
         }

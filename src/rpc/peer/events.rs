@@ -35,7 +35,9 @@ pub trait PeerEvents: 'static {
     fn fenced(&self, _peer: NodeId, _successor: SuccessorCluster) {}
     /// Called when a member of another cluster dials this server.
     ///
-    /// A forced recovery creates a new cluster from the data of one member of an old one. If this server's cluster was created that way from the dialer's, returns a description of that member, and the dialer is told that its cluster is obsolete. Returns `None` otherwise.
+    /// A forced recovery creates a new cluster from the data of one member of an old one. If this
+    /// server's cluster was created that way from the dialer's, returns a description of that
+    /// member, and the dialer is told that its cluster is obsolete. Returns `None` otherwise.
     fn foreign_dial(&self, _dial: ForeignDial) -> Option<PredecessorLog> {
         None
     }
@@ -47,7 +49,9 @@ pub trait PeerEvents: 'static {
     /// Called when `peer` has opened a link to this server. Messages on its earlier link may have
     /// been lost. `latest` is the newest store format that the peer supports.
     fn peer_linked(&self, _peer: NodeId, _latest: StoreFormat) {}
-    /// Called when a member of `cluster` has dialed this server by its node id, although this server has not joined a cluster. Members dial by id only the servers in their configuration, so this shows that `cluster` has added this server.
+    /// Called when a member of `cluster` has dialed this server by its node id, although this
+    /// server has not joined a cluster. Members dial by id only the servers in their configuration,
+    /// so this shows that `cluster` has added this server.
     fn dialed_by_member(&self, _cluster: ClusterId) {}
     /// Handles a packet of up to [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES). The
     /// sender's address is not verified.

@@ -44,7 +44,8 @@ pub(super) enum FrameError {
     Length {
         /// The length in the header.
         length: usize,
-        /// The connection's limit on the length of a body, in bytes. It is lower during the handshake.
+        /// The connection's limit on the length of a body, in bytes. It is lower during the
+        /// handshake.
         limit: usize,
     },
     /// The body does not match its checksum.
@@ -141,7 +142,8 @@ impl PeerFrameReader {
     pub(super) fn spare_capacity(&mut self) -> &mut [u8] {
         let chunk = READ_BUFFER_BYTES.min(HEADER_BYTES + self.limit_bytes);
         let missing = self.missing_bytes();
-        // Move to a new buffer if the rest of the current frame does not fit. Also do so if less than a sixteenth of a normal read fits, because small reads cost more system calls.
+        // Move to a new buffer if the rest of the current frame does not fit. Also do so if less
+        // than a sixteenth of a normal read fits, because small reads cost more system calls.
         let min_spare = missing.max(chunk / 16);
         if self.buffer.len() - self.filled < min_spare {
             let mut larger = BytesMut::zeroed(chunk.max(self.filled + missing));

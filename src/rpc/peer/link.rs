@@ -42,7 +42,9 @@ const MIN_STABLE_UPTIME: Duration = Duration::from_millis(200);
 /// The outgoing link to one peer. A dedicated task executes [`run`](PeerLink::run).
 pub(super) struct PeerLink {
     local: Rc<LocalNode>,
-    /// Says whether this is the main connection for Raft messages to the peer ([`ConnectionPurpose::Link`]), or the extra one on which urgent messages bypass a backlog. Only the main one reports through `PeerEvents` when it goes up or down.
+    /// Says whether this is the main connection for Raft messages to the peer
+    /// ([`ConnectionPurpose::Link`]), or the extra one on which urgent messages bypass a backlog.
+    /// Only the main one reports through `PeerEvents` when it goes up or down.
     purpose: ConnectionPurpose,
     peer: NodeId,
     /// The `host:port` of the peer, or `None` once the link is removed.
@@ -112,7 +114,9 @@ impl PeerLink {
         let mut failures = FailureLogLimiter::default();
         loop {
             let Some(target) = self.target() else { return };
-            // Dial, and use the connection until it ends. `ended` is `Some` if the dial or the connection has failed, which calls for a backoff before the next dial. It is `None` if the peer's address has changed or the peer was removed.
+            // Dial, and use the connection until it ends. `ended` is `Some` if the dial or the
+            // connection has failed, which calls for a backoff before the next dial. It is `None`
+            // if the peer's address has changed or the peer was removed.
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
                 Some(Err(_)) if self.purpose == ConnectionPurpose::UrgentLink => Some(()),
@@ -173,7 +177,9 @@ impl PeerLink {
         let ended = self.until_retargeted(self.exchange(connection)).await;
 
         self.send_buffer.close();
-        // Report the link as down before sending its remaining messages below. That takes time, in which a new link to the same peer could come up, and a late `link_down` would contradict its `link_up`.
+        // Report the link as down before sending its remaining messages below. That takes time, in
+        // which a new link to the same peer could come up, and a late `link_down` would contradict
+        // its `link_up`.
         self.local.events.link_down(self.peer);
         match &ended {
             Some(cause) => tracing::warn!(peer = %self.peer, %cause, "a link to a peer is down"),
@@ -209,7 +215,8 @@ impl PeerLink {
 
     /// Waits for `pause`, or until a reconnect is requested or the peer's address changes.
     async fn pause(&self, pause: Duration) {
-        // A request to reconnect may be left over from before the last failure. Discard it, or it would skip this backoff.
+        // A request to reconnect may be left over from before the last failure. Discard it, or it
+        // would skip this backoff.
         self.reconnect_requested.lower();
         self.until_retargeted(within(pause, self.reconnect_requested.wait())).await;
     }

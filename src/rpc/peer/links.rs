@@ -56,7 +56,9 @@ impl PeerLinkTable {
         self.table.borrow_mut().insert(peer, RunningLink { link, task });
     }
 
-    /// Opens a connection to `peer` at the address that `others` has for it, unless this table already has one. It is used to add the extra connection for urgent messages when the main one has a backlog.
+    /// Opens a connection to `peer` at the address that `others` has for it, unless this table
+    /// already has one. It is used to add the extra connection for urgent messages when the main
+    /// one has a backlog.
     pub(super) fn copy_from(&self, peer: NodeId, others: &PeerLinkTable) {
         if !self.table.borrow().contains_key(&peer)
             && let Some(target) =

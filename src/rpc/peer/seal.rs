@@ -33,18 +33,25 @@ const HEADER_BYTES: usize = 16;
 
 /// The largest tolerated difference between the clocks of two servers, in µs.
 const MAX_SKEW_US: u64 = 300_000_000;
-/// How far the timestamps of sent packets may be ahead of this server's clock, in µs. They must keep increasing, or receivers drop the packets as replays. If the clock is set back by more than this, the server picks a new random sender id, under which its timestamps can follow the clock again.
+/// How far the timestamps of sent packets may be ahead of this server's clock, in µs. They must
+/// keep increasing, or receivers drop the packets as replays. If the clock is set back by more than
+/// this, the server picks a new random sender id, under which its timestamps can follow the clock
+/// again.
 const MAX_LEAD_US: u64 = 1_000_000;
 /// The most series (runs of increasing timestamps, usually one per start of a sender) that a
 /// receiver remembers. At this limit, it forgets the one with the oldest last timestamp.
 const MAX_SERIES: usize = 4096;
 
-/// Detects replayed gossip packets. Each packet carries a random sender id, called its series, and a timestamp that must increase from one packet of that series to the next. A server picks a new series when it starts, and when its clock is set back.
+/// Detects replayed gossip packets. Each packet carries a random sender id, called its series, and
+/// a timestamp that must increase from one packet of that series to the next. A server picks a new
+/// series when it starts, and when its clock is set back.
 #[derive(Debug, Default)]
 pub(super) struct PacketReplayGuard {
-    /// The random sender id and the timestamp of the last packet sent. The next packet under that id needs a later timestamp, or receivers would drop it as a replay.
+    /// The random sender id and the timestamp of the last packet sent. The next packet under that
+    /// id needs a later timestamp, or receivers would drop it as a replay.
     sent: Cell<Option<(u64, u64)>>,
-    /// The newest timestamp received under each sender id. A packet whose timestamp is not newer is dropped as a replay.
+    /// The newest timestamp received under each sender id. A packet whose timestamp is not newer is
+    /// dropped as a replay.
     received: RefCell<BTreeMap<u64, u64>>,
 }
 
@@ -60,7 +67,8 @@ pub(super) enum OpenError {
     Replayed,
 }
 
-/// Encrypts a gossip packet with the first key in `ring`. Adds a random sender id and an increasing timestamp first, by which the receiver detects replays.
+/// Encrypts a gossip packet with the first key in `ring`. Adds a random sender id and an increasing
+/// timestamp first, by which the receiver detects replays.
 pub(super) fn seal(ring: &KeyRing, replay_guard: &PacketReplayGuard, packet: &[u8]) -> Vec<u8> {
     let nonce: [u8; NONCE_LEN] = random();
     let (series, timestamp) = replay_guard.next(now_us());
@@ -78,7 +86,8 @@ pub(super) fn seal(ring: &KeyRing, replay_guard: &PacketReplayGuard, packet: &[u
 /// Decrypts a received gossip packet with any key in `ring`, and checks that it is not a replay.
 ///
 /// # Errors
-/// When no key decrypts it, its timestamp is not newer than that of its sender's previous packet, or its timestamp is too far from this server's clock.
+/// When no key decrypts it, its timestamp is not newer than that of its sender's previous packet,
+/// or its timestamp is too far from this server's clock.
 pub(super) fn open(
     ring: &KeyRing,
     replay_guard: &PacketReplayGuard,
@@ -100,7 +109,9 @@ pub(super) fn open(
 }
 
 impl PacketReplayGuard {
-    /// Returns the sender id and the timestamp for the next packet. Receivers drop a packet as a replay unless the timestamp increases under its id. So a new random id is chosen if the clock was set far back.
+    /// Returns the sender id and the timestamp for the next packet. Receivers drop a packet as a
+    /// replay unless the timestamp increases under its id. So a new random id is chosen if the
+    /// clock was set far back.
     fn next(&self, now_us: u64) -> (u64, u64) {
         let next = match self.sent.get() {
             Some((series, last)) if last.saturating_sub(now_us) <= MAX_LEAD_US => {
@@ -112,7 +123,9 @@ impl PacketReplayGuard {
         next
     }
 
-    /// Checks that a received packet is not a replay, and records its timestamp under its sender id, `series`. Fails if the timestamp is too far from `now_us`, or not newer than the last one under that id.
+    /// Checks that a received packet is not a replay, and records its timestamp under its sender
+    /// id, `series`. Fails if the timestamp is too far from `now_us`, or not newer than the last
+    /// one under that id.
     fn check(&self, series: u64, timestamp: u64, now_us: u64) -> Result<(), OpenError> {
         let skew_us = timestamp.abs_diff(now_us);
         if skew_us > MAX_SKEW_US {

@@ -37,9 +37,13 @@ const KEPT_BUFFER_BYTES: usize = 2 << 20;
 /// The most slices in one vectored write.
 const MAX_WRITTEN_PARTS: usize = 64;
 
-/// The bytes written or queued within one keepalive interval at which a connection is assumed to have a backlog. Urgent messages, such as heartbeats, then take a second connection to the peer. At 10 Mbit/s, this many bytes take 100 ms.
+/// The bytes written or queued within one keepalive interval at which a connection is assumed to
+/// have a backlog. Urgent messages, such as heartbeats, then take a second connection to the peer.
+/// At 10 Mbit/s, this many bytes take 100 ms.
 const BUSY_BYTES: usize = 128 << 10;
-/// The number of keepalive intervals for which a connection is still assumed to have a backlog after it has written `BUSY_BYTES` in one, because the kernel's buffer may still hold those bytes. Urgent messages take a second connection meanwhile.
+/// The number of keepalive intervals for which a connection is still assumed to have a backlog
+/// after it has written `BUSY_BYTES` in one, because the kernel's buffer may still hold those
+/// bytes. Urgent messages take a second connection meanwhile.
 const BUSY_INTERVALS: u32 = 5;
 
 /// The send buffer of a link. Closed and empty while the link is down.
@@ -50,7 +54,9 @@ pub(super) struct LinkSendBuffer {
     filled: WakeSignal,
     /// The bytes written since the last call of [`keep_alive`](LinkSendBuffer::keep_alive).
     written_bytes: Cell<usize>,
-    /// The number of keepalive intervals for which recently written bytes may still be in the kernel's buffer. While it is nonzero, urgent messages take a second connection to the peer, to avoid waiting behind them.
+    /// The number of keepalive intervals for which recently written bytes may still be in the
+    /// kernel's buffer. While it is nonzero, urgent messages take a second connection to the peer,
+    /// to avoid waiting behind them.
     busy_intervals: Cell<u32>,
 }
 
@@ -128,7 +134,9 @@ impl LinkSendBuffer {
             || self.written_bytes.get() + self.buffers.borrow().len() >= BUSY_BYTES
     }
 
-    /// Queues a keepalive, unless bytes were written since the last call or are waiting. Also measures the recent traffic, from which `is_busy` infers a backlog, so call it exactly once per keepalive interval.
+    /// Queues a keepalive, unless bytes were written since the last call or are waiting. Also
+    /// measures the recent traffic, from which `is_busy` infers a backlog, so call it exactly once
+    /// per keepalive interval.
     pub(super) fn keep_alive(&self) {
         let written_bytes = self.written_bytes.take();
         self.busy_intervals.update(|left| match written_bytes {
@@ -197,7 +205,9 @@ impl SendBufferState {
         self.push_part(record.clone());
     }
 
-    /// Turns the messages collected in `queued`, if there are any, into one slice at the end of `parts`, from which the socket is written. Slices that are added later are thus written after them.
+    /// Turns the messages collected in `queued`, if there are any, into one slice at the end of
+    /// `parts`, from which the socket is written. Slices that are added later are thus written
+    /// after them.
     fn end_part(&mut self) {
         let copied = match self.queued.len() {
             0 => return,
@@ -212,7 +222,8 @@ impl SendBufferState {
         self.parts.push_back(part);
     }
 
-    /// Prepares the next vectored write: adds the newly queued messages to its slices, unless it already has the maximum number. Returns true if there are bytes to write.
+    /// Prepares the next vectored write: adds the newly queued messages to its slices, unless it
+    /// already has the maximum number. Returns true if there are bytes to write.
     fn refill(&mut self) -> bool {
         if self.parts.len() < MAX_WRITTEN_PARTS {
             self.end_part();

@@ -82,7 +82,8 @@ pub struct PeerTransport {
     local: Rc<LocalNode>,
     addr: Option<SocketAddr>,
     links: Rc<PeerLinkTable>,
-    /// The extra connections on which urgent messages, such as heartbeats, bypass a backlog on the main connection to a peer. One is opened only when such a backlog first occurs.
+    /// The extra connections on which urgent messages, such as heartbeats, bypass a backlog on the
+    /// main connection to a peer. One is opened only when such a backlog first occurs.
     urgent_links: Rc<PeerLinkTable>,
     acceptor: Rc<PeerAcceptor>,
     packets: Rc<PacketQueue>,
@@ -221,7 +222,9 @@ impl PeerTransport {
         self.links.send(to, write)
     }
 
-    /// Queues a message as `send` does, but allows it to overtake earlier ones, as a heartbeat should. If the connection to the peer has a backlog, opens a second one, and sends the message there once that is up.
+    /// Queues a message as `send` does, but allows it to overtake earlier ones, as a heartbeat
+    /// should. If the connection to the peer has a backlog, opens a second one, and sends the
+    /// message there once that is up.
     pub fn send_urgent<'a>(
         &self,
         to: NodeId,
@@ -289,7 +292,9 @@ impl PeerTransport {
     pub async fn shutdown(&self) {
         let Some(tasks) = self.tasks.take() else { return };
 
-        // Hold references to the UDP sockets, so that the queued gossip packets can still be sent. Some sockets are owned by the receiving tasks, and would close when those are cancelled below.
+        // Hold references to the UDP sockets, so that the queued gossip packets can still be sent.
+        // Some sockets are owned by the receiving tasks, and would close when those are cancelled
+        // below.
         let _sockets = tasks.sockets.map(|sockets| sockets.usable());
         for task in tasks.receiving {
             task.cancel().await;

@@ -31,7 +31,9 @@ impl AcceptConfigs {
         })
     }
 
-    /// Continues a TLS handshake after its ClientHello has arrived. Enables key exchange on P-384 only if the client offers neither X25519 nor P-256, because rustls would prefer P-384 although it is slower.
+    /// Continues a TLS handshake after its ClientHello has arrived. Enables key exchange on P-384
+    /// only if the client offers neither X25519 nor P-256, because rustls would prefer P-384
+    /// although it is slower.
     pub(crate) fn accept_hello(
         &self,
         hello: Accepted,

@@ -72,11 +72,15 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
 pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
     let etcd_pair = [tls.cert.path.clone(), tls.key.path.clone()];
-    // A pair is the paths `[certificate, key]`. A marker file beside the certificate records that the pair was copied from etcd's paths, so that deleting the original there also renews the copy.
+    // A pair is the paths `[certificate, key]`. A marker file beside the certificate records that
+    // the pair was copied from etcd's paths, so that deleting the original there also renews the
+    // copy.
     let copy_marker = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
 
     match (exists(&etcd_pair), &tls.preferred_pair) {
-        // The certificate at etcd's path is gone, and the one at `preferred_pair` is marked as a copy of it. An operator has deleted the original to renew it, so generate a new one instead of restoring the copy.
+        // The certificate at etcd's path is gone, and the one at `preferred_pair` is marked as a
+        // copy of it. An operator has deleted the original to renew it, so generate a new one
+        // instead of restoring the copy.
         (false, Some(pair)) if copy_marker(pair).exists() => {
             generate(pair, &tls.hosts, years).and_then(|()| copy_pair(pair, &etcd_pair))?;
         }
@@ -90,7 +94,9 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
 
     let missing = tls.preferred_pair.as_ref().filter(|pair| !exists(pair));
     let copy = |pair| copy_pair(&etcd_pair, pair).and_then(|()| fs::write(copy_marker(pair), ""));
-    // Copy the certificate and key from etcd's paths to `preferred_pair`, where scripts may look for them. The server does not need that copy, so only warn on failure: a full disk must not keep it from starting.
+    // Copy the certificate and key from etcd's paths to `preferred_pair`, where scripts may look
+    // for them. The server does not need that copy, so only warn on failure: a full disk must not
+    // keep it from starting.
     if let Some(Err(error)) = missing.map(copy) {
         tracing::warn!(%error, "cannot copy the certificate to `auto-tls`");
     }
@@ -108,7 +114,9 @@ pub fn in_use(tls: &TlsConfig) -> TlsConfig {
     tls
 }
 
-/// Returns whether a PEM file has a usable private key that is not on the curve P-521. etcd generates keys on that curve, but they make handshakes slow, and some clients do not support them.
+/// Returns whether a PEM file has a usable private key that is not on the curve P-521. etcd
+/// generates keys on that curve, but they make handshakes slow, and some clients do not support
+/// them.
 fn is_fast_key(text: &[u8]) -> bool {
     let key = pem::private_key(text).ok().and_then(|key| any_supported_type(&key).ok());
     key.is_some_and(|key| key.choose_scheme(&[SignatureScheme::ECDSA_NISTP521_SHA512]).is_none())

@@ -97,7 +97,9 @@ impl TlsContext {
 
         let own = DecodedCertificate::parse(&current.chain[0]).ok()?;
         let host = host?;
-        // Peers also accept a certificate that does not contain `host`, if one of its names resolves to the dialed address, or `host` resolves to one of its IP addresses. This check makes no DNS lookups, so it reports no problem if either is possible.
+        // Peers also accept a certificate that does not contain `host`, if one of its names
+        // resolves to the dialed address, or `host` resolves to one of its IP addresses. This check
+        // makes no DNS lookups, so it reports no problem if either is possible.
         let may_resolve = own.dns_names().next().is_some()
             || own.has_addresses() && host.parse::<IpAddr>().is_err();
         let is_checked =
@@ -181,7 +183,8 @@ impl TlsContext {
             return true;
         }
 
-        // The certificate contains neither the dialed name nor the peer's IP address. Still accept it if one of its DNS names resolves to that address.
+        // The certificate contains neither the dialed name nor the peer's IP address. Still accept
+        // it if one of its DNS names resolves to that address.
         let names = self.names_of(&presented);
         let resolves = move |name: String| {
             (name, 0)
@@ -191,7 +194,9 @@ impl TlsContext {
         lookup::on_a_thread(move || names.into_iter().any(resolves)).await.unwrap_or(false)
     }
 
-    /// Returns the DNS names to look up in order to check that a peer's certificate belongs to its IP address. A wildcard cannot be looked up, so the member and configured host names that match the certificate stand in for it. The certificate's other DNS names follow.
+    /// Returns the DNS names to look up in order to check that a peer's certificate belongs to its
+    /// IP address. A wildcard cannot be looked up, so the member and configured host names that
+    /// match the certificate stand in for it. The certificate's other DNS names follow.
     fn names_of(&self, presented: &DecodedCertificate<'_>) -> Vec<String> {
         let member_hosts =
             self.member_hosts.lock().expect("no code panics while it holds this lock");
@@ -314,7 +319,9 @@ impl TlsMaterial {
         let material =
             TlsMaterial { files, chain, dial_chain, verifier, accept, dial, key_ring, lifetimes };
 
-        // When members are recognised by a fixed DNS name in their certificates, they all trust the same CAs. So if this server cannot verify its own certificate, its peers cannot either, and the files are rejected now.
+        // When members are recognised by a fixed DNS name in their certificates, they all trust the
+        // same CAs. So if this server cannot verify its own certificate, its peers cannot either,
+        // and the files are rejected now.
         if matches!(config.peer_rule, PeerRule::Name(_)) {
             material
                 .verify_own(config)

@@ -205,7 +205,9 @@ fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
         _ => return Ok(()),
     };
 
-    // If the CA's key or certificate is lost, advise creating the new CA in the same folder. The folder also holds the gossip key, and a new folder would get a new one, which the running members lack.
+    // If the CA's key or certificate is lost, advise creating the new CA in the same folder. The
+    // folder also holds the gossip key, and a new folder would get a new one, which the running
+    // members lack.
     let replacement = match key {
         CA_KEY => {
             "create a new CA in this folder, which all members and clients must then trust (docs/security.md)"

@@ -29,7 +29,8 @@ pub fn crypto_provider() -> CryptoProvider {
 #[derive(Debug)]
 struct OpaqueKeys;
 
-/// A signing key that does not expose its public key. rustls then skips its check that the key matches the certificate, which would reject a certificate of X.509 version 1.
+/// A signing key that does not expose its public key. rustls then skips its check that the key
+/// matches the certificate, which would reject a certificate of X.509 version 1.
 #[derive(Debug)]
 struct OpaqueKey(Arc<dyn SigningKey>);
 

@@ -107,7 +107,9 @@ impl ChainVerifier {
 
         if trusted.certificates.contains(first) {
             rules::check_path(&presented[..1], usage, now)?;
-            // The presented certificate is itself trusted, so it needs no chain. But `webpki` has parsed it only as a trust anchor, which skips most fields of a version 1 certificate. Parse it as a leaf too, to reject a malformed one.
+            // The presented certificate is itself trusted, so it needs no chain. But `webpki` has
+            // parsed it only as a trust anchor, which skips most fields of a version 1 certificate.
+            // Parse it as a leaf too, to reject a malformed one.
             return EndEntityCert::try_from(&AdaptedLeaf::new(first).der)
                 .map(drop)
                 .map_err(convert);
@@ -215,7 +217,9 @@ impl TrustStore {
         Ok(TrustStore { certificates, subjects: anchors.subjects(), anchors })
     }
 
-    /// Searches for a chain from the leaf `first`, through the intermediates `rest`, to a trusted certificate. The chain must pass both the checks of `webpki` and the additional ones in [`rules`].
+    /// Searches for a chain from the leaf `first`, through the intermediates `rest`, to a trusted
+    /// certificate. The chain must pass both the checks of `webpki` and the additional ones in
+    /// [`rules`].
     fn find_path(
         &self,
         first: &CertificateDer<'_>,

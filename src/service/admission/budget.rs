@@ -40,9 +40,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// An executor reports its use of a shared budget in steps of this size, so most calls touch no
 /// shared counter.
 const REPORTED_STEP: usize = 64 << 10;
-/// A connection counts as a light user while it holds at most the budget's capacity divided by this number. It may then exceed the fair share of its IP address, so that one heavy program behind a proxy does not block the others.
+/// A connection counts as a light user while it holds at most the budget's capacity divided by this
+/// number. It may then exceed the fair share of its IP address, so that one heavy program behind a
+/// proxy does not block the others.
 const SMALL_HOLDING_DIVISOR: usize = 32;
-/// Limits the requests of a connection that holds little of the budget: its IP address may then hold up to this multiple of the amount that stays free, which is at most 3/4 of the budget. The normal limit is one half.
+/// Limits the requests of a connection that holds little of the budget: its IP address may then
+/// hold up to this multiple of the amount that stays free, which is at most 3/4 of the budget. The
+/// normal limit is one half.
 const SMALL_HOLDING_FACTOR: usize = 3;
 /// For a lease renewal, a client may hold up to this multiple of the free amount (7/8 of the
 /// budget).
@@ -53,7 +57,8 @@ const RENEWAL_FACTOR: usize = 7;
 #[derive(Clone)]
 pub struct FairBudget {
     accounts: Rc<RefCell<BudgetAccounts>>,
-    /// The number of the client connection to which permits from this handle are charged. Connections of one IP address are counted separately, so that one cannot starve the others.
+    /// The number of the client connection to which permits from this handle are charged.
+    /// Connections of one IP address are counted separately, so that one cannot starve the others.
     connection: u64,
 }
 
@@ -63,21 +68,25 @@ pub struct BudgetPermit {
     accounts: Rc<RefCell<BudgetAccounts>>,
     holder: PermitHolder,
     amount: usize,
-    /// The number that identifies this permit's request in the queue of waiting requests, if it had to wait. While that request is queued, `amount` is only requested and not yet held.
+    /// The number that identifies this permit's request in the queue of waiting requests, if it had
+    /// to wait. While that request is queued, `amount` is only requested and not yet held.
     claim: Option<u64>,
     /// The amount that was temporarily returned to the budget. [`resume`](BudgetPermit::resume)
     /// acquires it again.
     suspended: usize,
 }
 
-/// The kind of request for more of a budget. A client (an IP address) normally gets at most half of the budget, and the kind decides how far it may exceed that.
+/// The kind of request for more of a budget. A client (an IP address) normally gets at most half of
+/// the budget, and the kind decides how far it may exceed that.
 #[derive(Clone, Copy)]
 enum PermitGrowth {
-    /// A request that waits in a queue if the budget has no room for it. It may be large, so it gets the smallest allowance beyond its client's half of the budget.
+    /// A request that waits in a queue if the budget has no room for it. It may be large, so it
+    /// gets the smallest allowance beyond its client's half of the budget.
     Claim,
     /// A request that cannot wait: it is rejected unless the budget has room for it now.
     Immediate,
-    /// A request for the memory of a lease renewal, which cannot wait. Its client may hold up to 7/8 of the budget instead of half, so that writes cannot crowd out renewals.
+    /// A request for the memory of a lease renewal, which cannot wait. Its client may hold up to
+    /// 7/8 of the budget instead of half, so that writes cannot crowd out renewals.
     Renewal,
 }
 
@@ -101,11 +110,13 @@ struct QueuePosition {
     holder: PermitHolder,
 }
 
-/// One thread's bookkeeping for a budget (a limited resource, such as memory): the amount that each client holds, and the requests that wait for an amount.
+/// One thread's bookkeeping for a budget (a limited resource, such as memory): the amount that each
+/// client holds, and the requests that wait for an amount.
 #[derive(Default)]
 struct BudgetAccounts {
     capacity: usize,
-    /// The part of the capacity that this thread may always use, even if the other threads that share the budget have used it up.
+    /// The part of the capacity that this thread may always use, even if the other threads that
+    /// share the budget have used it up.
     own_capacity: usize,
     /// The sum of `used` over all executors, each rounded down to [`REPORTED_STEP`].
     total_used: Arc<AtomicUsize>,
@@ -115,14 +126,18 @@ struct BudgetAccounts {
     held_by_client: BTreeMap<IpAddr, usize>,
     /// The amount that each connection holds. A connection that holds nothing has no entry.
     held_by_connection: BTreeMap<PermitHolder, usize>,
-    /// For each connection, its requests that wait for an amount of the budget, keyed by their number in the order of arrival. A connection with none has no entry.
+    /// For each connection, its requests that wait for an amount of the budget, keyed by their
+    /// number in the order of arrival. A connection with none has no entry.
     queues: BTreeMap<PermitHolder, BTreeMap<u64, BudgetClaim>>,
-    /// For each client address, its connections that wait for the budget, in the order in which they are served. With this index, choosing the next request to grant need not visit the thousands of connections of a proxy.
+    /// For each client address, its connections that wait for the budget, in the order in which
+    /// they are served. With this index, choosing the next request to grant need not visit the
+    /// thousands of connections of a proxy.
     positions: BTreeMap<IpAddr, BTreeSet<QueuePosition>>,
     last_claim_number: u64,
 }
 
-/// A request that waits for `amount` of the budget, and the callback that runs when the amount is granted.
+/// A request that waits for `amount` of the budget, and the callback that runs when the amount is
+/// granted.
 struct BudgetClaim {
     amount: usize,
     on_grant: Box<dyn FnOnce()>,
@@ -190,7 +205,8 @@ impl FairBudget {
         self.accounts.borrow().held_by(client)
     }
 
-    /// Returns whether `client` could take `amount` of the budget now, without waiting. Takes nothing.
+    /// Returns whether `client` could take `amount` of the budget now, without waiting. Takes
+    /// nothing.
     #[must_use]
     pub fn has_capacity(&self, client: IpAddr, amount: usize) -> bool {
         let holder = PermitHolder { connection: self.connection, client };
@@ -277,20 +293,23 @@ impl BudgetPermit {
         accounts.grant();
     }
 
-    /// Sets the held amount even if it exceeds the budget. Use this for memory that is already
-    /// allocated.
+    /// Sets the held amount without waiting, even if the budget is exhausted. Use this for memory
+    /// that is already allocated. Like any claim, the amount is capped at a share of the budget.
     pub fn charge(&mut self, amount: usize) {
         let amount = self.accounts.borrow().clamp_claim(amount);
         self.set(amount);
     }
 
-    /// Returns the held amount to the budget, and remembers it for [`resume`](BudgetPermit::resume). A blocked put does this so that it does not hold up the delete that would unblock it.
+    /// Returns the held amount to the budget, and remembers it for
+    /// [`resume`](BudgetPermit::resume). A blocked put does this so that it does not hold up the
+    /// delete that would unblock it.
     pub(in crate::service) fn suspend(&mut self) {
         self.suspended += self.amount;
         self.set(0);
     }
 
-    /// Acquires again the amount that `suspend` has temporarily returned to the budget. Returns false, and holds nothing, if that amount is not available at once.
+    /// Acquires again the amount that `suspend` has temporarily returned to the budget. Returns
+    /// false, and holds nothing, if that amount is not available at once.
     pub(in crate::service) fn resume(&mut self) -> bool {
         let amount = std::mem::take(&mut self.suspended);
         amount == 0 || self.try_acquire(amount)
@@ -302,7 +321,8 @@ impl BudgetPermit {
         self.amount
     }
 
-    /// Returns whether this permit holds some of the budget while other requests wait for it. A call whose client reads too slowly is ended in that case.
+    /// Returns whether this permit holds some of the budget while other requests wait for it. A
+    /// call whose client reads too slowly is ended in that case.
     #[must_use]
     pub fn blocks_others(&self) -> bool {
         self.amount > 0 && !self.is_waiting() && !self.accounts.borrow().queues.is_empty()
@@ -317,7 +337,8 @@ impl BudgetPermit {
         })
     }
 
-    /// Sets the amount that this permit holds, and cancels its own waiting request, if any. Then grants the waiting requests of other permits for which the budget now has room.
+    /// Sets the amount that this permit holds, and cancels its own waiting request, if any. Then
+    /// grants the waiting requests of other permits for which the budget now has room.
     fn set(&mut self, amount: usize) {
         if amount == self.amount && self.claim.is_none() {
             return;
@@ -352,7 +373,9 @@ impl BudgetAccounts {
     }
 
     fn current_capacity(&self) -> usize {
-        // A request that waits for the budget is reconsidered only when this thread releases some of it. If this thread holds nothing, no release will come. So ignore what the other threads use, or the request would wait forever.
+        // A request that waits for the budget is reconsidered only when this thread releases some
+        // of it. If this thread holds nothing, no release will come. So ignore what the other
+        // threads use, or the request would wait forever.
         if self.used == 0 {
             return self.capacity;
         }
@@ -367,7 +390,9 @@ impl BudgetAccounts {
         amount.min(self.capacity.div_ceil(3))
     }
 
-    /// Returns whether the connection `holder` may take `more` of the budget in addition to what it holds. The amount must be free, and a client that already holds some must normally leave at least as much free as it then holds.
+    /// Returns whether the connection `holder` may take `more` of the budget in addition to what it
+    /// holds. The amount must be free, and a client that already holds some must normally leave at
+    /// least as much free as it then holds.
     fn admits(&self, holder: PermitHolder, more: usize, growth: PermitGrowth) -> bool {
         let Some(left) = self.current_capacity().checked_sub(self.used + more) else {
             return false;
@@ -377,7 +402,9 @@ impl BudgetAccounts {
             return true;
         }
 
-        // The client (an IP address) would hold more than remains free. That is allowed only for a lease renewal, or for a connection that holds little while others of its address, such as programs behind the same proxy, hold more.
+        // The client (an IP address) would hold more than remains free. That is allowed only for a
+        // lease renewal, or for a connection that holds little while others of its address, such as
+        // programs behind the same proxy, hold more.
         let own = self.held_by_connection(holder);
         let holds_little =
             own < held && (own == 0 || own + more <= self.capacity / SMALL_HOLDING_DIVISOR);
@@ -390,7 +417,9 @@ impl BudgetAccounts {
         }
     }
 
-    /// Runs `change`, which modifies the amount that the connection `holder` holds or waits for. Those amounts are its sort key among the waiting connections, so then updates its entry in `positions`.
+    /// Runs `change`, which modifies the amount that the connection `holder` holds or waits for.
+    /// Those amounts are its sort key among the waiting connections, so then updates its entry in
+    /// `positions`.
     fn change<T>(
         &mut self,
         holder: PermitHolder,
@@ -453,7 +482,8 @@ impl BudgetAccounts {
         claim
     }
 
-    /// Grants the requests that wait for the budget, starting with the client that holds least, until the next one does not fit.
+    /// Grants the requests that wait for the budget, starting with the client that holds least,
+    /// until the next one does not fit.
     fn grant(&mut self) {
         while let Some(QueuePosition { holder, number, amount, .. }) = self.next_to_grant() {
             let claim = self.change(holder, |accounts| {
@@ -464,11 +494,14 @@ impl BudgetAccounts {
         }
     }
 
-    /// Returns the waiting request that gets its amount of the budget next, or `None` if none can be granted now.
+    /// Returns the waiting request that gets its amount of the budget next, or `None` if none can
+    /// be granted now.
     ///
-    /// While a client that holds nothing is waiting, clients that already hold some of the budget get no more. Otherwise their many small requests could starve its large one.
+    /// While a client that holds nothing is waiting, clients that already hold some of the budget
+    /// get no more. Otherwise their many small requests could starve its large one.
     fn next_to_grant(&self) -> Option<QueuePosition> {
-        // Compare the first waiting request of each client. Prefer the client that holds least of the budget, then a request that can be granted now, then the older request.
+        // Compare the first waiting request of each client. Prefer the client that holds least of
+        // the budget, then a request that can be granted now, then the older request.
         let heads = self.positions.iter().filter_map(|(client, positions)| {
             let position = positions.first()?;
             let held = self.held_by(*client);

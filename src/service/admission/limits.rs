@@ -46,7 +46,8 @@ pub struct ClientLimits {
     /// The maximum number of open connections. At the limit, a new connection replaces an
     /// unfinished handshake, a connection of the client that has the most, or an idle connection.
     pub max_connections: usize,
-    /// The time for which a connection must have been idle before the server may close it for that reason, to make room for a new one at `max_connections`.
+    /// The time for which a connection must have been idle before the server may close it for that
+    /// reason, to make room for a new one at `max_connections`.
     pub min_idle_ms: u64,
     /// The maximum number of open calls on one connection. The client's library queues any further
     /// calls. Some libraries open one call for each watch.
@@ -85,15 +86,23 @@ pub struct ClientLimits {
     /// The minimum time without a leader before calls with etcd's `hasleader` option fail. A normal
     /// election takes less.
     pub max_leaderless_ms: u64,
-    /// The HTTP/2 flow-control window of a stream, once the server has lowered it from the protocol's default. It limits the bytes of a request that a client can send before the server has reserved memory for that request. The windows of 1024 calls fit into the half of `buffer_bytes` that one client may use.
+    /// The HTTP/2 flow-control window of a stream, once the server has lowered it from the
+    /// protocol's default. It limits the bytes of a request that a client can send before the
+    /// server has reserved memory for that request. The windows of 1024 calls fit into the half of
+    /// `buffer_bytes` that one client may use.
     pub stream_window_bytes: u32,
     /// The HTTP/2 window of a connection: the bytes that may be in flight on it. A busy pipeline (a
     /// stream that carries many calls) may send this many bytes before the server has admitted
     /// them.
     pub connection_window_bytes: u32,
-    /// The memory budget for the enlarged HTTP/2 windows of pipelines (streams that carry many calls). Such a window lets a client send large messages without first waiting for the server to reserve memory for each. Once this budget is exhausted, each large message takes an extra round trip.
+    /// The memory budget for the enlarged HTTP/2 windows of pipelines (streams that carry many
+    /// calls). Such a window lets a client send large messages without first waiting for the server
+    /// to reserve memory for each. Once this budget is exhausted, each large message takes an extra
+    /// round trip.
     pub window_bytes: usize,
-    /// The server's memory limit. It is needed when requests that wait for `request_bytes` fill the buffer of a proxy, and so stall all calls on its connection. The server then accepts those requests anyway, using up to half of the memory that is free below this limit.
+    /// The server's memory limit. It is needed when requests that wait for `request_bytes` fill the
+    /// buffer of a proxy, and so stall all calls on its connection. The server then accepts those
+    /// requests anyway, using up to half of the memory that is free below this limit.
     pub memory_bytes: usize,
     /// The server pings an HTTP/2 client after receiving nothing from it for this long.
     pub keepalive_interval_ms: u64,
@@ -109,9 +118,12 @@ pub struct ClientLimits {
     /// Requests up to this size do not wait for `request_bytes`, so that deletes and reads do not
     /// queue behind large puts.
     pub small_request_bytes: usize,
-    /// The memory budget for responses that clients have not read yet. While it is exhausted, a call with a large response waits before it builds that response.
+    /// The memory budget for responses that clients have not read yet. While it is exhausted, a
+    /// call with a large response waits before it builds that response.
     ///
-    /// The response to an executed write already exists, so it may exceed the budget. To bound that excess, the response is dropped with the error `Error::Unsent` if its client then holds more than twice this budget.
+    /// The response to an executed write already exists, so it may exceed the budget. To bound that
+    /// excess, the response is dropped with the error `Error::Unsent` if its client then holds more
+    /// than twice this budget.
     pub response_bytes: usize,
     /// Responses up to this size do not wait for `response_bytes`.
     pub small_response_bytes: usize,

@@ -36,25 +36,36 @@ const BATCH_INTERVAL_MS: u64 = 100;
 /// little, and would block the executor for longer, because all its streams run without a pause.
 const MAX_WAITING: usize = 1_024;
 
-/// Tracks the `LeaseKeepAlive` streams whose renewals are held back briefly, so that many share one commit. Also tracks the client addresses that are exempt, because they may await each response before they renew their next lease.
+/// Tracks the `LeaseKeepAlive` streams whose renewals are held back briefly, so that many share one
+/// commit. Also tracks the client addresses that are exempt, because they may await each response
+/// before they renew their next lease.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRenewals {
-    /// The `LeaseKeepAlive` streams whose renewals are held back to be proposed together. A stream stays in the set until that happens, even if it has ended or has proposed its renewals earlier.
+    /// The `LeaseKeepAlive` streams whose renewals are held back to be proposed together. A stream
+    /// stays in the set until that happens, even if it has ended or has proposed its renewals
+    /// earlier.
     waiting: BTreeSet<CallId>,
     /// The time at which the lease renewals that are held back to share a commit are proposed.
     due_ms: u64,
-    /// True while the `LeaseKeepAlive` streams in `waiting` are run again to propose the renewals that they held back. The flag stops them from holding those renewals back a second time.
+    /// True while the `LeaseKeepAlive` streams in `waiting` are run again to propose the renewals
+    /// that they held back. The flag stops them from holding those renewals back a second time.
     is_flushing: bool,
-    /// For each client address that recently got a response to a lease renewal, the time until which its renewals are proposed at once instead of waiting to share a commit. Such a client may await each response, so delays would add up and its leases could expire.
+    /// For each client address that recently got a response to a lease renewal, the time until
+    /// which its renewals are proposed at once instead of waiting to share a commit. Such a client
+    /// may await each response, so delays would add up and its leases could expire.
     quiet_from_ms: BTreeMap<IpAddr, u64>,
     /// The time at which expired entries are next removed from `quiet_from_ms`.
     prune_at_ms: u64,
 }
 
 impl DeferredRenewals {
-    /// Records that `client` got the response to a lease renewal. Its next renewals are then proposed at once for a while, instead of waiting up to `BATCH_INTERVAL_MS` to share a commit. A client that awaits each response would otherwise renew too slowly.
+    /// Records that `client` got the response to a lease renewal. Its next renewals are then
+    /// proposed at once for a while, instead of waiting up to `BATCH_INTERVAL_MS` to share a
+    /// commit. A client that awaits each response would otherwise renew too slowly.
     ///
-    /// Such a client may rotate through the cluster's `members`, and be delayed for one interval at each other member before it returns here. The exemption must outlast that, or the client would be delayed on every visit. One extra interval covers the time of its commits.
+    /// Such a client may rotate through the cluster's `members`, and be delayed for one interval at
+    /// each other member before it returns here. The exemption must outlast that, or the client
+    /// would be delayed on every visit. One extra interval covers the time of its commits.
     pub(crate) fn record_response(&mut self, client: IpAddr, members: usize, now_ms: u64) {
         let quiet_from_ms = now_ms + BATCH_INTERVAL_MS * (members as u64 + 1);
         if now_ms >= self.prune_at_ms {
@@ -64,7 +75,9 @@ impl DeferredRenewals {
         self.quiet_from_ms.insert(client, quiet_from_ms);
     }
 
-    /// Holds back the lease renewals of stream `id`, so that they share a commit with those of other streams. Returns false if they must be proposed now, for example because `client` has recently got a renewal response and may be awaiting each one.
+    /// Holds back the lease renewals of stream `id`, so that they share a commit with those of
+    /// other streams. Returns false if they must be proposed now, for example because `client` has
+    /// recently got a renewal response and may be awaiting each one.
     pub(crate) fn defer(&mut self, id: CallId, client: IpAddr, now_ms: u64) -> bool {
         let is_quiet = self.quiet_from_ms.get(&client).is_none_or(|from_ms| now_ms >= *from_ms);
         if self.is_flushing || !is_quiet {
@@ -88,7 +101,9 @@ impl DeferredRenewals {
         }
     }
 
-    /// Takes the streams whose lease renewals were held back to share a commit. The caller runs them so that they propose those renewals. No renewal is held back until [`end_batch`](DeferredRenewals::end_batch).
+    /// Takes the streams whose lease renewals were held back to share a commit. The caller runs
+    /// them so that they propose those renewals. No renewal is held back until
+    /// [`end_batch`](DeferredRenewals::end_batch).
     pub(crate) fn begin_batch(&mut self) -> BTreeSet<CallId> {
         self.is_flushing = true;
         std::mem::take(&mut self.waiting)

@@ -34,10 +34,14 @@ const MIN_ROUND_MS: u64 = 10;
 /// this many commits. Even a few large values queue for that long, because values that each fill
 /// the replication window commit one at a time.
 const BURST_ROUNDS: u64 = 4;
-/// A commit that takes this much longer than twice the median commit time is attributed to a disk stall or an election. Queued writes are then not rejected as too late, because the queue may drain at once afterwards.
+/// A commit that takes this much longer than twice the median commit time is attributed to a disk
+/// stall or an election. Queued writes are then not rejected as too late, because the queue may
+/// drain at once afterwards.
 const STALL_MS: u64 = 200;
 
-/// Selects the queue in which a write waits until the replica has capacity for it. Each kind of write has its own queue and its own limit on bytes in flight, so that blocked puts do not delay deletes or lease renewals.
+/// Selects the queue in which a write waits until the replica has capacity for it. Each kind of
+/// write has its own queue and its own limit on bytes in flight, so that blocked puts do not delay
+/// deletes or lease renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteLane {
     Renewals,
@@ -79,7 +83,9 @@ pub(crate) struct WriteTicket {
 }
 
 impl WriteTicket {
-    /// Returns this ticket, which identifies a queued or proposed write, with the write's size set to `bytes`. Writes that are proposed together use this to share one ticket number, while each keeps its own size.
+    /// Returns this ticket, which identifies a queued or proposed write, with the write's size set
+    /// to `bytes`. Writes that are proposed together use this to share one ticket number, while
+    /// each keeps its own size.
     pub(crate) fn with_bytes(self, bytes: usize) -> WriteTicket {
         WriteTicket { bytes, ..self }
     }
@@ -123,7 +129,9 @@ impl<T> IndexMut<WriteLane> for WriteQueue<T> {
     }
 }
 
-/// The queue for one kind of write, such as deletes or small puts. It holds the writes that wait until the replica has capacity, and counts the bytes of those that are proposed but not yet applied.
+/// The queue for one kind of write, such as deletes or small puts. It holds the writes that wait
+/// until the replica has capacity, and counts the bytes of those that are proposed but not yet
+/// applied.
 pub(crate) struct LaneQueue<T> {
     lane: WriteLane,
     /// The reason that the replica gave when it last declined to admit a write of this lane.
@@ -139,7 +147,8 @@ pub(crate) struct LaneQueue<T> {
     last_number: u64,
     /// The total size of the writes that are admitted, and not yet applied or failed.
     pending_bytes: usize,
-    /// The proposed write whose commit is being timed, and the time of its proposal. These timings predict whether queued writes can still meet their deadlines.
+    /// The proposed write whose commit is being timed, and the time of its proposal. These timings
+    /// predict whether queued writes can still meet their deadlines.
     timed_write: Option<(WriteTicket, u64)>,
     /// The durations of the last commit rounds (from admission to result), newest first. The
     /// measurements do not overlap, so one stall lengthens only one of them.
@@ -147,7 +156,9 @@ pub(crate) struct LaneQueue<T> {
 }
 
 struct ClientWrites<T> {
-    /// The client's virtual finish time in fair queueing, in bytes. The client with the lowest value is served next, and each of its proposed writes adds its size, so clients get equal shares of the bytes.
+    /// The client's virtual finish time in fair queueing, in bytes. The client with the lowest
+    /// value is served next, and each of its proposed writes adds its size, so clients get equal
+    /// shares of the bytes.
     finish_tag: u64,
     /// The client's waiting writes, by ticket number. The map is never empty.
     writes: BTreeMap<u64, (WriteTicket, T)>,
@@ -198,7 +209,9 @@ impl<T> LaneQueue<T> {
         queue.writes.insert(ticket.number, (ticket, write));
     }
 
-    /// Returns, without removing it, the oldest write of the client with the lowest virtual finish time in fair queueing. New clients start from that time, so they get no credit for having been idle. The write's client stays first until a write is [admitted](Self::admit).
+    /// Returns, without removing it, the oldest write of the client with the lowest virtual finish
+    /// time in fair queueing. New clients start from that time, so they get no credit for having
+    /// been idle. The write's client stays first until a write is [admitted](Self::admit).
     pub(crate) fn select_next(&mut self) -> Option<(IpAddr, WriteTicket, &T)> {
         debug_assert_eq!(
             self.finish_tags.len(),
@@ -224,7 +237,9 @@ impl<T> LaneQueue<T> {
         write
     }
 
-    /// Records that a write is being proposed: counts its bytes as in flight, and adds them to its client's virtual finish time, so that the waiting writes of other clients get their fair share.
+    /// Records that a write is being proposed: counts its bytes as in flight, and adds them to its
+    /// client's virtual finish time, so that the waiting writes of other clients get their fair
+    /// share.
     pub(crate) fn admit(&mut self, client: IpAddr, ticket: WriteTicket, now_ms: u64) {
         self.pending_bytes += ticket.bytes;
         self.timed_write.get_or_insert((ticket, now_ms));
@@ -253,7 +268,9 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Stops counting the bytes of a write as in flight, because it was applied or has failed. One write at a time is timed to measure the commit latency. If it is this one, returns the time since it was proposed.
+    /// Stops counting the bytes of a write as in flight, because it was applied or has failed. One
+    /// write at a time is timed to measure the commit latency. If it is this one, returns the time
+    /// since it was proposed.
     fn release_ticket(&mut self, ticket: WriteTicket, now_ms: u64) -> Option<u64> {
         assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
@@ -289,7 +306,8 @@ impl<T> LaneQueue<T> {
         is_committing && waited_ms >= round_ms / 2 && left_ms < needed_rounds * round_ms
     }
 
-    /// Returns the median duration of the last three timed commits, but at least `MIN_ROUND_MS`. The median ignores a single stall.
+    /// Returns the median duration of the last three timed commits, but at least `MIN_ROUND_MS`.
+    /// The median ignores a single stall.
     fn median_round_ms(&self) -> u64 {
         let [first, second, third] = self.rounds_ms;
         third.clamp(first.min(second), first.max(second)).max(MIN_ROUND_MS)

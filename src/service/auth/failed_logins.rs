@@ -24,7 +24,9 @@ const MAX_FAILED_LOGINS: usize = 8 << 10;
 pub(crate) struct LoginDigest([u8; 16]);
 
 impl LoginDigest {
-    /// Returns the key under which a failed login with this name and password is cached. It covers the user's stored hash, so a cached failure stops matching when the user is added, is deleted, or gets a new password.
+    /// Returns the key under which a failed login with this name and password is cached. It covers
+    /// the user's stored hash, so a cached failure stops matching when the user is added, is
+    /// deleted, or gets a new password.
     pub(crate) fn new(name: &str, password: &[u8], auth: &AuthStore) -> LoginDigest {
         let hash_of = |name| auth.user(name).map_or(&[][..], |user| &user.password);
         // The name in a request can have megabytes. No user has a name above the limit, so the rest

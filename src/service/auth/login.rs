@@ -18,11 +18,14 @@ use crate::types::UserId;
 /// The colon must appear within this many bytes. No user has a name this long.
 const MAX_NAME_BYTES: usize = 1 << 10;
 
-/// The name and password of a connection's `Authorization: Basic` header, with the cached result of verifying them. Two logins are equal only if they are the same object, because another one with the same text may not have been verified.
+/// The name and password of a connection's `Authorization: Basic` header, with the cached result of
+/// verifying them. Two logins are equal only if they are the same object, because another one with
+/// the same text may not have been verified.
 pub struct BasicLogin {
     pub(in crate::service) name: String,
     pub(in crate::service) password: Box<[u8]>,
-    /// The id of the user whose password matched, or `UserId::NOBODY` until it has. It saves later calls on the connection the bcrypt check. Only the thread that executes the calls writes it.
+    /// The id of the user whose password matched, or `UserId::NOBODY` until it has. It saves later
+    /// calls on the connection the bcrypt check. Only the thread that executes the calls writes it.
     verified_user: AtomicU64,
 }
 

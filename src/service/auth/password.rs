@@ -34,7 +34,9 @@ pub(crate) enum AuthTask {
 pub struct AuthJobResult {
     /// The bcrypt hash that the job created, or compared a password with.
     pub(in crate::service) hash: Bytes,
-    /// True if the job verified a password against `hash`, rather than creating `hash`. A call such as `UserAdd` may first verify its caller's password and then hash a new one. It must not store the caller's hash as the new one.
+    /// True if the job verified a password against `hash`, rather than creating `hash`. A call such
+    /// as `UserAdd` may first verify its caller's password and then hash a new one. It must not
+    /// store the caller's hash as the new one.
     pub(in crate::service) is_comparison: bool,
     /// True if the password matches the hash.
     pub(in crate::service) matches: bool,

@@ -31,27 +31,38 @@ use crate::store::ReadableKeys;
 /// The batches that wait for a read index, by the id of their first get.
 #[derive(Default)]
 pub(super) struct GetBatches {
-    /// The batches of gets that wait for one shared read index, by the id of their first get. Only that get has an entry in the table of open calls, which stays for as long as its batch is in this map.
+    /// The batches of gets that wait for one shared read index, by the id of their first get. Only
+    /// that get has an entry in the table of open calls, which stays for as long as its batch is in
+    /// this map.
     unsplit: BTreeMap<CallId, GetBatch>,
-    /// The gets that began as a batch with one shared read index, but now each have their own call, for example because one was cancelled. The replica reports the read index only under the first get's id, so this maps that id to the other gets. The entry stays until that result arrives, even if all the calls end earlier.
+    /// The gets that began as a batch with one shared read index, but now each have their own call,
+    /// for example because one was cancelled. The replica reports the read index only under the
+    /// first get's id, so this maps that id to the other gets. The entry stays until that result
+    /// arrives, even if all the calls end earlier.
     split: BTreeMap<CallId, Vec<CallId>>,
 }
 
 impl GetBatches {
-    /// Returns whether any gets still wait for a read index as a batch, without a call for each get. The check for leaked resources uses this.
+    /// Returns whether any gets still wait for a read index as a batch, without a call for each
+    /// get. The check for leaked resources uses this.
     ///
-    /// The map `split` is ignored: its gets have their own calls, and its entries may outlast those calls.
+    /// The map `split` is ignored: its gets have their own calls, and its entries may outlast those
+    /// calls.
     pub(super) fn has_unsplit(&self) -> bool {
         !self.unsplit.is_empty()
     }
 }
 
 impl ClientService {
-    /// Handles single-key reads that another thread has collected into a batch, so that they share one authentication and one read index. If the store may be read now, has their keys looked up. Otherwise the batch waits for its read index, or, if anything is unusual, each get runs as a separate call.
+    /// Handles single-key reads that another thread has collected into a batch, so that they share
+    /// one authentication and one read index. If the store may be read now, has their keys looked
+    /// up. Otherwise the batch waits for its read index, or, if anything is unusual, each get runs
+    /// as a separate call.
     pub(super) fn receive_batch(&mut self, batch: GetBatch, now_ms: u64) {
         let id = batch.first.id;
         let envelope = &batch.first.envelope;
-        // Run each get as a separate call if the batch has only one, or if this member must reject the gets, because only a call can be ended with an error.
+        // Run each get as a separate call if the batch has only one, or if this member must reject
+        // the gets, because only a call can be ended with an error.
         if batch.rest.is_empty()
             || self.rejection_at_open(&envelope.head, envelope.request.method(), now_ms).is_some()
         {
@@ -62,7 +73,9 @@ impl ClientService {
         self.calls.insert(id, ServiceCall::new(envelope.clone(), &self.shared.limits, now_ms));
         let checked = self.check_first_get(id, now_ms);
 
-        // The authentication of the caller can request a read index too, if this member's users and roles may be out of date. The gets wait as a batch only if the caller is already authenticated, which sets `checked_version`.
+        // The authentication of the caller can request a read index too, if this member's users and
+        // roles may be out of date. The gets wait as a batch only if the caller is already
+        // authenticated, which sets `checked_version`.
         let is_caller_checked = self.calls.expect_mut(id).state.caller.checked_version.is_some();
         match checked {
             Ok(readable) if !self.needs_records(&batch, now_ms) => {
@@ -75,11 +88,14 @@ impl ClientService {
             _ => self.start_as_calls(batch.rest.into_iter().flat_map(|(_, gets)| gets), now_ms),
         }
 
-        // The first get of a batch has its own call, so it always runs its handler like a get that arrived alone.
+        // The first get of a batch has its own call, so it always runs its handler like a get that
+        // arrived alone.
         self.run(id, CallRunKind::Inline, now_ms);
     }
 
-    /// Serves the batch of gets that has waited for the read index of its first get `id`, if there is such a batch. Returns the number of the other gets whose keys are now looked up directly, without running a handler. The caller must still run the call `id`.
+    /// Serves the batch of gets that has waited for the read index of its first get `id`, if there
+    /// is such a batch. Returns the number of the other gets whose keys are now looked up directly,
+    /// without running a handler. The caller must still run the call `id`.
     pub(super) fn serve_batch(&mut self, id: CallId, now_ms: u64) -> usize {
         let Some(batch) = self.batches.unsplit.remove(&id) else { return 0 };
         self.calls.expect_mut(id).state.has_read_index = true;
@@ -96,7 +112,9 @@ impl ClientService {
         }
     }
 
-    /// Extends `calls`, for which the replica has reported a result, by the gets that share a read index with one of them. The replica knows only the first get of such a batch. Each added get has its own call afterwards, so that the result can be passed to it.
+    /// Extends `calls`, for which the replica has reported a result, by the gets that share a read
+    /// index with one of them. The replica knows only the first get of such a batch. Each added get
+    /// has its own call afterwards, so that the result can be passed to it.
     pub(super) fn expand_batches(&mut self, mut calls: Vec<CallId>) -> Vec<CallId> {
         let mut extra_calls = Vec::new();
         for id in &calls {
@@ -109,7 +127,9 @@ impl ClientService {
         calls
     }
 
-    /// Creates a separate call for each get in the waiting batches whose first gets have these ids. Batched gets share one read index and have no calls, but a get needs one to be cancelled or to fail.
+    /// Creates a separate call for each get in the waiting batches whose first gets have these ids.
+    /// Batched gets share one read index and have no calls, but a get needs one to be cancelled or
+    /// to fail.
     pub(super) fn unbatch(&mut self, ids: impl RangeBounds<CallId>) {
         let batches: Vec<_> = self.batches.unsplit.extract_if(ids, |_, _| true).collect();
         for (_, batch) in batches {
@@ -117,9 +137,12 @@ impl ClientService {
         }
     }
 
-    /// If the get `id` waits for a read index as part of a batch, creates a separate call for each get in that batch, so that `id` can be closed without the others.
+    /// If the get `id` waits for a read index as part of a batch, creates a separate call for each
+    /// get in that batch, so that `id` can be closed without the others.
     ///
-    /// Batches are indexed only by their first get, which is the only one with a call. If `id` has no call, it may be in any batch from its connection's thread, so all of those batches get calls.
+    /// Batches are indexed only by their first get, which is the only one with a call. If `id` has
+    /// no call, it may be in any batch from its connection's thread, so all of those batches get
+    /// calls.
     pub(super) fn unbatch_for(&mut self, id: CallId) {
         match self.calls.get_mut(id) {
             Some(_) => self.unbatch(id..=id),
@@ -134,7 +157,9 @@ impl ClientService {
             let mut call = ServiceCall::new(envelope, &self.shared.limits, group.opened_ms);
             call.state.has_read_index = group.has_read_index;
 
-            // The get has probably waited for a read index since `opened_ms`. Time in `CallWait::Sleep` is counted as time waiting for the quorum, so use that state to make the log of slow calls show the right cause.
+            // The get has probably waited for a read index since `opened_ms`. Time in
+            // `CallWait::Sleep` is counted as time waiting for the quorum, so use that state to
+            // make the log of slow calls show the right cause.
             call.wait = CallWait::Sleep;
             self.calls.insert(id, call);
             self.run(id, CallRunKind::Inline, now_ms);
@@ -159,7 +184,10 @@ impl ClientService {
         self.batches.split.insert(batch.first.id, ids);
     }
 
-    /// Authorizes the first get of a batch, and checks that the store may be read, which may need a read index. The other gets have the same credential and options, so the result holds for them too. Returns the key ranges that the caller may read, against which their keys are checked.
+    /// Authorizes the first get of a batch, and checks that the store may be read, which may need a
+    /// read index. The other gets have the same credential and options, so the result holds for
+    /// them too. Returns the key ranges that the caller may read, against which their keys are
+    /// checked.
     fn check_first_get(&mut self, id: CallId, now_ms: u64) -> HandlerResult<ReadableKeys> {
         let ServiceCall { envelope, state, .. } = self.calls.expect_mut(id);
         let ClientService { replica, watchers, shared, .. } = self;
@@ -189,7 +217,9 @@ impl ClientService {
         self.recorder.is_counting() || is_slow(longest, &self.shared.limits)
     }
 
-    /// Has the keys of all gets of a batch but the first looked up in the current state of the store. Each key goes to the thread that keeps a copy of it. Returns the number of those gets.
+    /// Has the keys of all gets of a batch but the first looked up in the current state of the
+    /// store. Each key goes to the thread that keeps a copy of it. Returns the number of those
+    /// gets.
     fn dispatch_gets(&mut self, batch: GetBatch, readable: &ReadableKeys, now_ms: u64) -> usize {
         let first = self.calls.expect_mut(batch.first.id);
         let opened_ms = first.opened_ms;

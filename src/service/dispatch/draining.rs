@@ -15,7 +15,8 @@ use crate::service::error::Error;
 /// The time that streams get for their last responses.
 const GRACE_MS: u64 = 1_000;
 
-/// The watch streams that this member is ending, for example in a shutdown, and that may first send final progress responses. Those let their clients resume on another member at a recent revision.
+/// The watch streams that this member is ending, for example in a shutdown, and that may first send
+/// final progress responses. Those let their clients resume on another member at a recent revision.
 #[derive(Default)]
 pub(super) struct DrainingStreams {
     /// The error with which each draining stream will end.
@@ -38,7 +39,8 @@ impl DrainingStreams {
 }
 
 impl ClientService {
-    /// Ends a call with the error `cause`, so that its client moves to another member. A watch stream may first send final progress responses, for up to `GRACE_MS`.
+    /// Ends a call with the error `cause`, so that its client moves to another member. A watch
+    /// stream may first send final progress responses, for up to `GRACE_MS`.
     pub(super) fn drain_call(&mut self, id: CallId, cause: Error, now_ms: u64) {
         let ServiceCall { stream, state, is_closed, .. } = self.calls.expect_mut(id);
         if *is_closed || self.draining.causes.contains_key(&id) {

@@ -48,25 +48,33 @@ use crate::service::slots::CallSlots;
 use crate::store::{ApplyOutcome, CommandEffect, PREFETCH_KEYS};
 use crate::types::{UserId, response_bytes};
 
-/// The maximum size of the writes that are proposed at once from a group (the small writes of one client that arrived together). Before the next part, the waiting writes of other clients may go first, and the memory limit is checked again.
+/// The maximum size of the writes that are proposed at once from a group (the small writes of one
+/// client that arrived together). Before the next part, the waiting writes of other clients may go
+/// first, and the memory limit is checked again.
 const MAX_PART_BYTES: usize = 16 << 10;
 
-/// The state of small writes that arrived together from one client, and are authorized and proposed as a group. To save work, they have no entries in the table of open calls.
+/// The state of small writes that arrived together from one client, and are authorized and proposed
+/// as a group. To save work, they have no entries in the table of open calls.
 #[derive(Default)]
 pub(super) struct GroupedWrites {
     /// The groups that wait for admission. The id of a group is that of its last write.
     waiting: BTreeMap<CallId, WaitingGroup>,
     /// The total size of the commands in the waiting groups.
     waiting_bytes: usize,
-    /// For each write that waits as part of a group, the id of that group and the write's own position in the queue of waiting writes. If the group is broken up into separate calls, the write keeps that position.
+    /// For each write that waits as part of a group, the id of that group and the write's own
+    /// position in the queue of waiting writes. If the group is broken up into separate calls, the
+    /// write keeps that position.
     tickets: CallSlots<(CallId, WriteTicket)>,
-    /// The writes from groups that are proposed and not yet applied. They have no entries in the table of open calls, so their results are matched to them here.
+    /// The writes from groups that are proposed and not yet applied. They have no entries in the
+    /// table of open calls, so their results are matched to them here.
     proposed: CallSlots<ProposedWrite>,
     /// The results that are not sent yet, by worker.
     results: Vec<Vec<WriteResult>>,
 }
 
-/// Small writes of one client that are authorized and proposed together. They have no call state of their own, so `template` holds the authenticated user and the waiting times. It is copied if a write later needs its own call, for example to report a failure.
+/// Small writes of one client that are authorized and proposed together. They have no call state of
+/// their own, so `template` holds the authenticated user and the waiting times. It is copied if a
+/// write later needs its own call, for example to report a failure.
 struct CheckedGroup {
     group: Box<WriteGroup>,
     template: ServiceCall,
@@ -75,24 +83,31 @@ struct CheckedGroup {
 /// A group that waits in its lane (the queue for its kind of write) until the replica has capacity.
 struct WaitingGroup {
     checked: Box<CheckedGroup>,
-    /// The position of the whole group in the queue of waiting writes. The following positions are reserved for its writes, in case the group is broken up into separate calls.
+    /// The position of the whole group in the queue of waiting writes. The following positions are
+    /// reserved for its writes, in case the group is broken up into separate calls.
     ticket: WriteTicket,
-    /// The earliest time at which one of the group's writes may time out. The group is then broken up into separate calls, each with its own deadline.
+    /// The earliest time at which one of the group's writes may time out. The group is then broken
+    /// up into separate calls, each with its own deadline.
     timer_ms: u64,
 }
 
 /// A grouped write that was passed to the replica and waits for its commit.
 struct ProposedWrite {
-    /// The call state (authenticated user and waiting times) that all writes proposed together with this one share. It is copied if this write needs its own call, for example to report a failure.
+    /// The call state (authenticated user and waiting times) that all writes proposed together with
+    /// this one share. It is copied if this write needs its own call, for example to report a
+    /// failure.
     part: Rc<RefCell<ServiceCall>>,
     envelope: Arc<CallEnvelope>,
     ticket: WriteTicket,
     permits: CallPermits,
 }
 
-/// Methods that authorize a group (the small writes of one client that arrived together), queue it until the replica has capacity, and propose it.
+/// Methods that authorize a group (the small writes of one client that arrived together), queue it
+/// until the replica has capacity, and propose it.
 impl ClientService {
-    /// Handles the small writes of one client that another thread has collected into a group. Proposes as many as the replica has capacity for, and queues the rest. If the group fails a check or too many groups are waiting, runs each remaining write as a separate call.
+    /// Handles the small writes of one client that another thread has collected into a group.
+    /// Proposes as many as the replica has capacity for, and queues the rest. If the group fails a
+    /// check or too many groups are waiting, runs each remaining write as a separate call.
     pub(super) fn receive_group(&mut self, group: Box<WriteGroup>, now_ms: u64) {
         debug_assert!(group.writes.len() >= 2, "a worker sends a lone write as an ordinary call");
 
@@ -121,7 +136,9 @@ impl ClientService {
         }
     }
 
-    /// Proposes the next writes of the group `id`, which has reached the front of the queue of writes that wait for the replica's capacity. If none can be proposed, runs each as a separate call, which then waits or fails on its own.
+    /// Proposes the next writes of the group `id`, which has reached the front of the queue of
+    /// writes that wait for the replica's capacity. If none can be proposed, runs each as a
+    /// separate call, which then waits or fails on its own.
     pub(super) fn continue_group(&mut self, id: CallId, now_ms: u64) {
         let mut waiting = self.groups.waiting.remove(&id).expect("a queued group waits");
         let template = &mut waiting.checked.template;
@@ -136,7 +153,9 @@ impl ClientService {
         }
     }
 
-    /// Returns whether the writes of a group may be proposed together, without a call for each. The caller must be authorized for all of them. The audit log and `mokv top` must be off, because they record each call separately.
+    /// Returns whether the writes of a group may be proposed together, without a call for each. The
+    /// caller must be authorized for all of them. The audit log and `mokv top` must be off, because
+    /// they record each call separately.
     fn check_group(
         &mut self,
         CheckedGroup { group, template }: &mut CheckedGroup,
@@ -155,7 +174,9 @@ impl ClientService {
             return false;
         }
 
-        // On a member that has not caught up with the leader, `authorize` lets some writes pass and leaves their permission check to apply. It leaves `checked_version` unset then. Such writes must run as separate calls.
+        // On a member that has not caught up with the leader, `authorize` lets some writes pass and
+        // leaves their permission check to apply. It leaves `checked_version` unset then. Such
+        // writes must run as separate calls.
         let is_checked = cx.state.caller.checked_version.is_some();
         let requests = group.writes.iter().map(|write| &write.envelope.request);
         is_checked
@@ -187,7 +208,9 @@ impl ClientService {
         self.groups.waiting.insert(id, WaitingGroup { checked, ticket, timer_ms });
     }
 
-    /// Removes from the front of `group` as many writes as the replica has capacity for, and proposes them together. Returns false if none could be proposed, for example because a deadline is too close. The remaining writes must then run as separate calls.
+    /// Removes from the front of `group` as many writes as the replica has capacity for, and
+    /// proposes them together. Returns false if none could be proposed, for example because a
+    /// deadline is too close. The remaining writes must then run as separate calls.
     fn propose_part(
         &mut self,
         CheckedGroup { group, template }: &mut CheckedGroup,
@@ -219,7 +242,8 @@ impl ClientService {
             len_bytes += write.len_bytes;
             ids.push(write.id);
 
-            // `pending_writes` counts the writes that are queued or proposed. A write with an entry in `tickets` was queued, and so is counted already.
+            // `pending_writes` counts the writes that are queued or proposed. A write with an entry
+            // in `tickets` was queued, and so is counted already.
             if self.groups.tickets.take(write.id).is_none() {
                 self.pending_writes += 1;
             }
@@ -238,7 +262,9 @@ impl ClientService {
         true
     }
 
-    /// Returns the call state that the writes now being proposed from a group share: a copy of the group's `template` that waits for a commit. It measures their commit time, while the rest of the group keeps waiting in the queue.
+    /// Returns the call state that the writes now being proposed from a group share: a copy of the
+    /// group's `template` that waits for a commit. It measures their commit time, while the rest of
+    /// the group keeps waiting in the queue.
     fn begin_commit(
         &self,
         template: &mut ServiceCall,
@@ -254,9 +280,13 @@ impl ClientService {
         part
     }
 
-    /// Reserves what the next write of a group needs from the budgets that all clients share: the keys that a transaction may visit, and the memory for its response. Other writes need nothing, and get `Some(None)`. Returns `None` if no write is left, or if it would have to wait for a budget.
+    /// Reserves what the next write of a group needs from the budgets that all clients share: the
+    /// keys that a transaction may visit, and the memory for its response. Other writes need
+    /// nothing, and get `Some(None)`. Returns `None` if no write is left, or if it would have to
+    /// wait for a budget.
     ///
-    /// `position` is the number of writes already chosen for this proposal. It decides when the next keys are prefetched.
+    /// `position` is the number of writes already chosen for this proposal. It decides when the
+    /// next keys are prefetched.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -289,11 +319,16 @@ impl ClientService {
     }
 }
 
-/// Methods that send the results of writes that were proposed as a group to the thread that has their connections, which builds the responses.
+/// Methods that send the results of writes that were proposed as a group to the thread that has
+/// their connections, which builds the responses.
 impl ClientService {
-    /// If the applied write `id` was proposed as part of a group, buffers its result and returns `None`. `send_results` later passes it to the thread that has the write's connection, which builds the response.
+    /// If the applied write `id` was proposed as part of a group, buffers its result and returns
+    /// `None`. `send_results` later passes it to the thread that has the write's connection, which
+    /// builds the response.
     ///
-    /// Returns the result instead if the write's own call must handle it. That is the case if the write is not from a group, has failed, has a large response, or must be recorded for a log or `mokv top`.
+    /// Returns the result instead if the write's own call must handle it. That is the case if the
+    /// write is not from a group, has failed, has a large response, or must be recorded for a log
+    /// or `mokv top`.
     pub(super) fn collect_for_worker(
         &mut self,
         id: CallId,
@@ -327,13 +362,16 @@ impl ClientService {
 
         self.groups.results.resize_with(self.layout.executors, Vec::new);
         let results = &mut self.groups.results[usize::from(id.executor)];
-        // The results of the writes that were proposed together with this one arrive next, so allocate space for all at once. Each of those writes holds a reference to `write.part`, so the reference count is their number.
+        // The results of the writes that were proposed together with this one arrive next, so
+        // allocate space for all at once. Each of those writes holds a reference to `write.part`,
+        // so the reference count is their number.
         results.reserve(Rc::strong_count(&write.part));
         results.push(WriteResult { id, envelope: write.envelope, revision, effect });
         None
     }
 
-    /// Sends the buffered results of applied writes to the threads that have their connections, in one message for each thread.
+    /// Sends the buffered results of applied writes to the threads that have their connections, in
+    /// one message for each thread.
     pub(super) fn send_results(&mut self) {
         for (worker, results) in self.groups.results.iter_mut().enumerate() {
             if !results.is_empty() {
@@ -348,9 +386,12 @@ impl ClientService {
     }
 }
 
-/// Methods that give the writes of a group their own entries in the table of open calls. Only such calls implement failures, cancellation and timeouts.
+/// Methods that give the writes of a group their own entries in the table of open calls. Only such
+/// calls implement failures, cancellation and timeouts.
 impl ClientService {
-    /// If the write `id` is part of a group, and so has no call of its own, creates one, so that the write can fail, time out or be cancelled. If the group is not proposed yet, all its writes get calls.
+    /// If the write `id` is part of a group, and so has no call of its own, creates one, so that
+    /// the write can fail, time out or be cancelled. If the group is not proposed yet, all its
+    /// writes get calls.
     pub(super) fn ungroup(&mut self, id: CallId, now_ms: u64) {
         if let Some(write) = self.groups.proposed.take(id) {
             self.await_commit(id, write);
@@ -373,7 +414,8 @@ impl ClientService {
         self.calls.insert(id, call);
     }
 
-    /// Breaks up a group of writes that waits for the replica's capacity, and runs each remaining write as a separate call. Each can then fail, time out or be cancelled on its own.
+    /// Breaks up a group of writes that waits for the replica's capacity, and runs each remaining
+    /// write as a separate call. Each can then fail, time out or be cancelled on its own.
     fn dissolve(&mut self, id: CallId, waiting: WaitingGroup, now_ms: u64) {
         let CheckedGroup { group, template } = *waiting.checked;
         self.timers.remove(&(waiting.timer_ms, id));
@@ -386,11 +428,18 @@ impl ClientService {
             self.run(write.id, CallRunKind::Inline, now_ms);
         }
 
-        // Remove the group from the queue of waiting writes only now, after the calls above have queued their writes one by one. Otherwise its client could briefly have no queued write, and would lose its position in the fair order of clients. The queue could also become empty, which resets the time for which it has been non-empty. That time is the sign of overload, so writes that will miss their deadlines would then be proposed instead of rejected.
+        // Remove the group from the queue of waiting writes only now, after the calls above have
+        // queued their writes one by one. Otherwise its client could briefly have no queued write,
+        // and would lose its position in the fair order of clients. The queue could also become
+        // empty, which resets the time for which it has been non-empty. That time is the sign of
+        // overload, so writes that will miss their deadlines would then be proposed instead of
+        // rejected.
         self.writes[waiting.ticket.lane].remove(template.state.client, waiting.ticket);
     }
 
-    /// Creates the call state for a write that was so far handled as part of a group. The awaited event, the waiting times and the authenticated user are copied from `template`, the state that the group shares.
+    /// Creates the call state for a write that was so far handled as part of a group. The awaited
+    /// event, the waiting times and the authenticated user are copied from `template`, the state
+    /// that the group shares.
     fn call_from_template(
         &self,
         template: &ServiceCall,
@@ -400,7 +449,9 @@ impl ClientService {
         let mut call = template.new_sibling(envelope, &self.shared.limits);
         call.ticket = Some(ticket);
 
-        // `new_sibling` marks the permissions as unchecked, which a batch of gets needs because only its first key is checked. Undo that here: `check_group` has checked the permissions of every write in the group.
+        // `new_sibling` marks the permissions as unchecked, which a batch of gets needs because
+        // only its first key is checked. Undo that here: `check_group` has checked the permissions
+        // of every write in the group.
         call.state.caller = template.state.caller;
         call
     }

@@ -11,7 +11,10 @@
 //! which other calls run ([`ClientService::run_next`]). The driver schedules those slices with the
 //! priority of client work.
 //!
-//! A call may wait for a *budget*, which is a limited resource that clients share, such as memory for responses. A write also waits in its *lane*, the queue for its kind of write, until the replica has capacity. A *withdrawal* is a write that the service makes itself, to remove the key of a `Lock` or `Campaign` call that ended without the lock (`claims.rs`).
+//! A call may wait for a *budget*, which is a limited resource that clients share, such as memory
+//! for responses. A write also waits in its *lane*, the queue for its kind of write, until the
+//! replica has capacity. A *withdrawal* is a write that the service makes itself, to remove the key
+//! of a `Lock` or `Campaign` call that ended without the lock (`claims.rs`).
 //!
 //! The code uses these names from other modules:
 //!
@@ -120,7 +123,8 @@ pub struct ClientService {
     /// The state that all handlers use, such as the limits and the memory budgets.
     shared: SharedHandlerState,
     layout: ExecutorLayout,
-    /// For each other thread that serves single-key reads from its own copy of some keys, the changes of those keys that it has not received yet.
+    /// For each other thread that serves single-key reads from its own copy of some keys, the
+    /// changes of those keys that it has not received yet.
     owners: ShardOwners,
     /// The single-key reads that wait together for one read index.
     batches: GetBatches,
@@ -139,11 +143,14 @@ pub struct ClientService {
     timers: BTreeSet<(u64, CallId)>,
     /// The writes that wait until the replica has capacity.
     writes: WriteQueue<QueuedWrite>,
-    /// The calls whose puts wait in `writes` while they hold some of a shared budget, such as response memory. If puts are blocked for lack of space, these calls return their budgets, so that a delete that would free space can get them.
+    /// The calls whose puts wait in `writes` while they hold some of a shared budget, such as
+    /// response memory. If puts are blocked for lack of space, these calls return their budgets, so
+    /// that a delete that would free space can get them.
     waiting_with_budgets: BTreeSet<CallId>,
     /// The number of writes that wait for admission or for their commit.
     pending_writes: usize,
-    /// The watched keys and ranges of all calls, indexed so that a change wakes the calls that watch it.
+    /// The watched keys and ranges of all calls, indexed so that a change wakes the calls that
+    /// watch it.
     watchers: WatcherRegistry<CallId>,
     /// The version of the users and roles that idle streams were last checked against.
     auth_version: u64,
@@ -156,7 +163,8 @@ pub struct ClientService {
 /// The way in which a run of a call was scheduled, which limits the work that it may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CallRunKind {
-    /// The call runs as soon as the event that it waited for occurs, without queueing behind other calls. So it may do only a little work, such as reading one key.
+    /// The call runs as soon as the event that it waited for occurs, without queueing behind other
+    /// calls. So it may do only a little work, such as reading one key.
     Inline,
     /// The call was taken from the run queue, and has a full time slice.
     TimeSlice,
@@ -194,7 +202,9 @@ impl ClientService {
     /// Handles an event of a call.
     pub fn input(&mut self, id: CallId, input: CallInput, now_ms: u64) {
         if matches!(input, CallInput::Close | CallInput::Cancel) {
-            // Gets and small writes that are handled in bulk have no entries in `calls`, so create one for `id` before closing it. A `LeaseKeepAlive` stream must first propose the renewals that it has held back.
+            // Gets and small writes that are handled in bulk have no entries in `calls`, so create
+            // one for `id` before closing it. A `LeaseKeepAlive` stream must first propose the
+            // renewals that it has held back.
             self.ungroup(id, now_ms);
             self.unbatch_for(id);
             self.release_renewals_for(id, now_ms);
@@ -204,16 +214,23 @@ impl ClientService {
             (CallInput::Open(envelope), _) => self.open(id, envelope, now_ms),
             (CallInput::Rejected(rejected), _) => self.record_rejected_call(id, *rejected, now_ms),
             (CallInput::Messages(messages), Some(call)) if call.is_receiving => {
-                // While `is_receiving` is set, `run` does not ask the transport for more messages. Clear it now that the requested messages have arrived. An empty list means that the client has finished sending, so in that case leave it set for good.
+                // While `is_receiving` is set, `run` does not ask the transport for more messages.
+                // Clear it now that the requested messages have arrived. An empty list means that
+                // the client has finished sending, so in that case leave it set for good.
                 call.is_receiving = messages.is_empty();
                 self.recorder.record_requests(call, &messages);
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
                 self.continue_stream(id, CallWait::Idle, now_ms);
             }
-            // The client has read the stream's previous response, so the stream may produce the next.
+            // The client has read the stream's previous response, so the stream may produce the
+            // next.
             (CallInput::Credit, Some(_)) => self.continue_stream(id, CallWait::Credit, now_ms),
             (CallInput::Drain, Some(_)) => self.drain_call(id, Error::ShuttingDown, now_ms),
-            // A call that waits for a commit, a password job or its turn to run is only marked as closed, and ends when that wait does. A proposed write or a running job keeps its reserved resources, because cancelling it would save no work. A call that waits for its turn still counts as open, so that the limit on open calls also bounds the run queue.
+            // A call that waits for a commit, a password job or its turn to run is only marked as
+            // closed, and ends when that wait does. A proposed write or a running job keeps its
+            // reserved resources, because cancelling it would save no work. A call that waits for
+            // its turn still counts as open, so that the limit on open calls also bounds the run
+            // queue.
             (CallInput::Close, Some(call))
                 if matches!(call.wait, CallWait::Commit | CallWait::Job | CallWait::TimeSlice) =>
             {
@@ -258,16 +275,20 @@ impl ClientService {
         for (id, applied) in writes {
             let Some(applied) = self.collect_for_worker(id, applied, now_ms) else { continue };
             let Some(call) = self.calls.get_mut(id) else {
-                // The write has no open call. It may be one that the server proposed itself, to remove a cancelled `Lock` or `Campaign` from the lock's queue. `claims` retries such writes until it learns that they are applied.
+                // The write has no open call. It may be one that the server proposed itself, to
+                // remove a cancelled `Lock` or `Campaign` from the lock's queue. `claims` retries
+                // such writes until it learns that they are applied.
                 self.shared.claims.get_mut().on_written(id);
                 continue;
             };
 
-            // The ticket identifies the write in its queue, which counts the write's bytes as in flight until now.
+            // The ticket identifies the write in its queue, which counts the write's bytes as in
+            // flight until now.
             if let Some(ticket) = call.ticket.take() {
                 self.writes[ticket.lane].finish_applied(ticket, now_ms);
             }
-            // If the write will be logged, its record was begun at the proposal. Add the keys that it has changed.
+            // If the write will be logged, its record was begun at the proposal. Add the keys that
+            // it has changed.
             if let Some(record) = &mut call.trace.draft {
                 record.subject.record_effect(
                     &call.envelope.request,
@@ -302,7 +323,8 @@ impl ClientService {
         }
 
         state.job_result = Some(Box::new(result));
-        // Release the call's slot for password jobs, and whatever else it has reserved, so that the next job can start.
+        // Release the call's slot for password jobs, and whatever else it has reserved, so that the
+        // next job can start.
         state.permits = None;
         self.run(id, CallRunKind::Inline, now_ms);
     }
@@ -320,7 +342,8 @@ impl ClientService {
         for id in self.expand_batches(calls) {
             self.ungroup(id, now_ms);
             let Some(call) = self.calls.get_mut(id) else {
-                // The write may be the server's own removal of a cancelled `Lock` from its queue, which must be retried.
+                // The write may be the server's own removal of a cancelled `Lock` from its queue,
+                // which must be retried.
                 self.shared.claims.get_mut().on_failed(id, now_ms);
                 continue;
             };
@@ -328,7 +351,8 @@ impl ClientService {
             call.state.is_write_unresolved = failure == RequestFailure::OutcomeUnknown;
             let is_transient = match failure {
                 RequestFailure::Overloaded | RequestFailure::ProposalDropped => true,
-                // Renewing a lease twice is harmless, so a renewal is retried even if it may have been applied.
+                // Renewing a lease twice is harmless, so a renewal is retried even if it may have
+                // been applied.
                 RequestFailure::OutcomeUnknown => call.method().row().mode == MethodMode::Renew,
                 _ => false,
             };
@@ -337,10 +361,13 @@ impl ClientService {
                 continue;
             }
 
-            // Release the memory and other resources that the call has reserved. Its handler reserves them again for the retry.
+            // Release the memory and other resources that the call has reserved. Its handler
+            // reserves them again for the retry.
             call.state.permits = None;
             if call.wait == CallWait::Commit && failure != RequestFailure::OutcomeUnknown {
-                // The failed write definitely had no effect, so retry it without delay by running its handler again. That cannot spin under overload, because the new write waits in a queue while the replica has no capacity.
+                // The failed write definitely had no effect, so retry it without delay by running
+                // its handler again. That cannot spin under overload, because the new write waits
+                // in a queue while the replica has no capacity.
                 self.resume(id, now_ms);
             } else {
                 self.wait(
@@ -376,7 +403,9 @@ impl ClientService {
         }
 
         if self.must_scan() {
-            // Match a bounded number of new events against the watchers, so that other calls can run in between. Watch code counts its work in looks at one event or watcher, and gets four of those for each key that a range read may visit in one turn.
+            // Match a bounded number of new events against the watchers, so that other calls can
+            // run in between. Watch code counts its work in looks at one event or watcher, and gets
+            // four of those for each key that a range read may visit in one turn.
             for id in
                 self.watchers.scan(self.replica.store(), 4 * self.shared.limits.keys_per_slice)
             {
@@ -412,7 +441,8 @@ impl ClientService {
 
     /// Runs the timers that are due, also those of the replica.
     pub fn tick(&mut self, now_ms: u64) {
-        // Propose the lease renewals that were held back to share a commit before the replica ticks. After a pause of the process, that tick could otherwise expire their leases.
+        // Propose the lease renewals that were held back to share a commit before the replica
+        // ticks. After a pause of the process, that tick could otherwise expire their leases.
         self.release_due_renewals(now_ms);
 
         if now_ms >= self.replica.next_deadline_ms() {
@@ -502,7 +532,8 @@ impl ClientService {
     }
 }
 
-/// Methods for the life cycle of one call: opening it, running its handler, responding and ending it.
+/// Methods for the life cycle of one call: opening it, running its handler, responding and ending
+/// it.
 impl ClientService {
     /// Adds a new call to the table of open calls, and then rejects it or runs its handler.
     fn open(&mut self, id: CallId, envelope: Arc<CallEnvelope>, now_ms: u64) {
@@ -536,7 +567,9 @@ impl ClientService {
             None => request.handle(cx).and_then(|reply| match reply {
                 HandlerReply::Done(response) => Ok(StreamStep::Last(response)),
                 HandlerReply::Stream(new_stream) => {
-                    // The handler has returned a stream: an object that keeps the state of a long-running call. Later runs of this call advance that stream instead of running the handler again.
+                    // The handler has returned a stream: an object that keeps the state of a
+                    // long-running call. Later runs of this call advance that stream instead of
+                    // running the handler again.
                     *stream = Some(new_stream);
                     Err(Suspend::Yield)
                 }
@@ -572,19 +605,26 @@ impl ClientService {
         let limits = &self.shared.limits;
         let ServiceCall { state, wait, envelope, .. } = self.calls.expect_mut(id);
 
-        // A small response is not counted against the memory budget, so the call can end at once. A `Lock` or `Campaign` call (`CallShape::Wait`) stays open anyway, so that the lock can be released if the response cannot be delivered.
+        // A small response is not counted against the memory budget, so the call can end at once. A
+        // `Lock` or `Campaign` call (`CallShape::Wait`) stays open anyway, so that the lock can be
+        // released if the response cannot be delivered.
         if bytes <= limits.small_response_bytes
             && envelope.request.method().row().shape != CallShape::Wait
         {
             return self.end(id, Ok(Some(response)), now_ms);
         }
 
-        // `TxnKeys` limits the keys that in-flight transactions may visit. This call's transaction is finished, so release its share now. Otherwise a client that reads slowly would delay other transactions.
+        // `TxnKeys` limits the keys that in-flight transactions may visit. This call's transaction
+        // is finished, so release its share now. Otherwise a client that reads slowly would delay
+        // other transactions.
         state.permit(BudgetKind::TxnKeys, &self.shared).charge(0);
-        // Replace the reserved memory by the response's size, without waiting. A write's response exceeds its reservation if the data grew before the write was applied.
+        // Replace the reserved memory by the response's size, without waiting. A write's response
+        // exceeds its reservation if the data grew before the write was applied.
         state.permit(BudgetKind::ResponseBytes, &self.shared).charge(bytes);
         let held = self.shared.budget(BudgetKind::ResponseBytes).held_by(state.client);
-        // The response to an applied write already exists, so it may exceed the budget. A client that never reads could pile up such responses without bound. Allow it an excess of one more budget, and beyond that report only that the write was executed.
+        // The response to an applied write already exists, so it may exceed the budget. A client
+        // that never reads could pile up such responses without bound. Allow it an excess of one
+        // more budget, and beyond that report only that the write was executed.
         if *wait == CallWait::Commit && held > 2 * limits.response_bytes {
             return self.end(id, Err(Error::Unsent), now_ms);
         }
@@ -600,7 +640,9 @@ impl ClientService {
         self.end_with_limit(id, result, MAX_ITEMS_FREED_INLINE, now_ms);
     }
 
-    /// Ends a call, and reports `result` to its client. Freeing a large range or many watchers at once would block the thread. So if the call holds more than `max_items` keys or watchers, frees that many and queues the call to continue later.
+    /// Ends a call, and reports `result` to its client. Freeing a large range or many watchers at
+    /// once would block the thread. So if the call holds more than `max_items` keys or watchers,
+    /// frees that many and queues the call to continue later.
     fn end_with_limit(
         &mut self,
         id: CallId,
@@ -614,7 +656,8 @@ impl ClientService {
             stream: Some(stream), state, is_closed, result: saved_result, ..
         } = self.calls.expect_mut(id)
         {
-            // A call with many keys or watchers frees them in several steps, and gets here in each. Only the first step is given the call's real result, so use the one that it saved.
+            // A call with many keys or watchers frees them in several steps, and gets here in each.
+            // Only the first step is given the call's real result, so use the one that it saved.
             result = saved_result.take().map_or(result, |saved_result| *saved_result);
             let ClientService { replica, watchers, shared, .. } = self;
             let cx = &mut HandlerContext {
@@ -657,9 +700,12 @@ impl ClientService {
         self.watchers.must_scan(self.replica.store()) && self.replica.has_caught_up()
     }
 
-    /// Tells the store which old revisions it must keep, even if they are compacted, because watchers have not read their events yet.
+    /// Tells the store which old revisions it must keep, even if they are compacted, because
+    /// watchers have not read their events yet.
     fn keep_watched_history(&mut self) {
-        // That history only spares slow watchers from ending as compacted. Once over 7/8 of the memory limit is in use, keep a quarter as much (1/64 of the limit instead of 1/16), to leave the memory to the keys.
+        // That history only spares slow watchers from ending as compacted. Once over 7/8 of the
+        // memory limit is in use, keep a quarter as much (1/64 of the limit instead of 1/16), to
+        // leave the memory to the keys.
         let share = if self.replica.is_memory_low() { 4 } else { 1 };
         let max_bytes = self.shared.limits.watched_history_bytes / share;
         let offloaded = self.shared.offloaded.get_mut();

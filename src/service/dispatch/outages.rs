@@ -17,7 +17,9 @@ use crate::service::user_agent::ClientQuirk;
 /// The maximum delay before a call is rejected because the majority is lost. With this delay, the
 /// retries of etcd's Go client last for 25 s instead of 1.4 s.
 const REJECTION_DELAY_MS: u64 = 250;
-/// While the majority is lost, rejections are delayed to slow down a client's retries. The delay is at most the call's timeout divided by this number, which leaves the client time to try other members.
+/// While the majority is lost, rejections are delayed to slow down a client's retries. The delay is
+/// at most the call's timeout divided by this number, which leaves the client time to try other
+/// members.
 const DEADLINE_DIVISOR: u64 = 10;
 /// Rejections are delayed only for this long after the majority was lost.
 const DELAY_PERIOD_MS: u64 = 30_000;
@@ -153,7 +155,8 @@ impl ClientService {
         }
     }
 
-    /// Returns the open calls that match `must_end`. Gets that wait for a read index as a batch are not in the table of open calls, so this first adds them to it.
+    /// Returns the open calls that match `must_end`. Gets that wait for a read index as a batch are
+    /// not in the table of open calls, so this first adds them to it.
     fn find_calls(&mut self, must_end: impl Fn(&ServiceCall) -> bool) -> Vec<CallId> {
         self.unbatch(..);
         self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect()

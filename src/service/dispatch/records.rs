@@ -39,12 +39,15 @@ const MAX_FAILED_LOGINS: u32 = 100;
 /// The recording state that does not belong to a single call.
 #[derive(Default)]
 pub(super) struct CallRecorder {
-    /// The load statistics that the command `mokv top` shows, by client and by key. Counting costs time, so they exist only while a member has recently asked for them.
+    /// The load statistics that the command `mokv top` shows, by client and by key. Counting costs
+    /// time, so they exist only while a member has recently asked for them.
     counters: Option<Box<CallCounters>>,
     lag_scan: LagScan,
     slow: SlowCalls,
     compacted: CompactedWatches,
-    /// The total time during which committed entries were waiting to be applied, not counting the current period, which began at `behind_since_ms`. It lets the log of slow calls tell time in the store from time waiting for the quorum.
+    /// The total time during which committed entries were waiting to be applied, not counting the
+    /// current period, which began at `behind_since_ms`. It lets the log of slow calls tell time in
+    /// the store from time waiting for the quorum.
     behind_ms: u64,
     behind_since_ms: Option<u64>,
     /// The current second, and the number of failed logins in it.
@@ -133,7 +136,8 @@ impl CallRecorder {
         let is_error = outcome != CallOutcome::Ok
             && (outcome != CallOutcome::Cancelled || !call.method().is_endless());
         let bytes = u64::from(call.envelope.head.request_bytes) + last_bytes;
-        // Each request on a two-way stream was already counted as one call for `mokv top`, so do not count the stream itself too.
+        // Each request on a two-way stream was already counted as one call for `mokv top`, so do
+        // not count the stream itself too.
         let calls = u64::from(!call.trace.has_requests);
         self.count(call, [calls, bytes, took_ms, is_error.into()].map(|amount| amount as f64));
     }

@@ -57,7 +57,9 @@ impl ClientService {
         self.drained_workers == self.layout.workers().len()
     }
 
-    /// Hands a watch stream to the worker thread that has its connection. That thread then builds the stream's responses, which saves the store's thread that work. The stream is taken back at `until_ms` at the latest.
+    /// Hands a watch stream to the worker thread that has its connection. That thread then builds
+    /// the stream's responses, which saves the store's thread that work. The stream is taken back
+    /// at `until_ms` at the latest.
     pub(super) fn offload(
         &mut self,
         id: CallId,
@@ -76,14 +78,17 @@ impl ClientService {
         ));
     }
 
-    /// Asks the worker thread that is sending the events of watch stream `id` to hand it back, so that the service can run or end it. This is called whenever a call leaves [`CallWait::Offloaded`].
+    /// Asks the worker thread that is sending the events of watch stream `id` to hand it back, so
+    /// that the service can run or end it. This is called whenever a call leaves
+    /// [`CallWait::Offloaded`].
     pub(super) fn recall(&mut self, id: CallId) {
         self.shared.offloaded.get_mut().recall(id);
         self.actions
             .push_back(ServiceAction::Send(id.executor.into(), ExecutorMessage::Recall(id)));
     }
 
-    /// Asks the worker threads to hand back all watch streams whose events they are sending. `wait` sends that request for each stream that leaves `CallWait::Offloaded`.
+    /// Asks the worker threads to hand back all watch streams whose events they are sending. `wait`
+    /// sends that request for each stream that leaves `CallWait::Offloaded`.
     pub(super) fn recall_all(&mut self, now_ms: u64) {
         for id in self.shared.offloaded.get_mut().offloaded() {
             self.wait(id, CallWait::Recall, None, now_ms);
@@ -107,13 +112,16 @@ impl ClientService {
         }
     }
 
-    /// Returns whether the store has new events that must be forwarded to the worker threads that have taken over watch streams.
+    /// Returns whether the store has new events that must be forwarded to the worker threads that
+    /// have taken over watch streams.
     pub(super) fn must_relay(&self) -> bool {
         let next = self.shared.offloaded.borrow().next_revision();
         next.is_some_and(|next| next <= self.watchers.scanned()) && self.replica.has_caught_up()
     }
 
-    /// Forwards the store's next events to the worker threads that have taken over watch streams. Workers can neither split a large revision nor end a watch as compacted. So if the next revision is too large or no longer in the store, takes all streams back instead.
+    /// Forwards the store's next events to the worker threads that have taken over watch streams.
+    /// Workers can neither split a large revision nor end a watch as compacted. So if the next
+    /// revision is too large or no longer in the store, takes all streams back instead.
     pub(super) fn relay_events(&mut self, now_ms: u64) {
         let offloaded = self.shared.offloaded.get_mut();
         let read =

@@ -38,7 +38,10 @@ impl ClientService {
             Suspend::WaitForBudget(resource, amount) => {
                 let state = &mut self.calls.expect_mut(id).state;
                 let CallState { client, give_up_ms, .. } = *state;
-                // To avoid deadlocks, calls reserve shared resources in a fixed order, with response memory last. Before its previous wait, this call may already have reserved response memory. Release that by setting it to 0, so that the call does not hold it while it waits for an earlier resource.
+                // To avoid deadlocks, calls reserve shared resources in a fixed order, with
+                // response memory last. Before its previous wait, this call may already have
+                // reserved response memory. Release that by setting it to 0, so that the call does
+                // not hold it while it waits for an earlier resource.
                 state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
                 let run_queue = Rc::clone(&self.run_queue);
                 let granted = move || run_queue.borrow_mut().push(client, id);
@@ -120,7 +123,9 @@ impl ClientService {
         }
     }
 
-    /// Queues a stream to run again if it currently waits for the event `from`. If `from` is `Idle` and another thread has taken over sending the stream's watch events, asks that thread to hand the stream back first.
+    /// Queues a stream to run again if it currently waits for the event `from`. If `from` is `Idle`
+    /// and another thread has taken over sending the stream's watch events, asks that thread to
+    /// hand the stream back first.
     pub(super) fn wake(&mut self, id: CallId, from: CallWait, now_ms: u64) {
         if self.refresh_if_waiting(id, from, now_ms) {
             self.wait(id, CallWait::TimeSlice, None, now_ms);
@@ -129,7 +134,9 @@ impl ClientService {
         }
     }
 
-    /// Returns whether the stream `id` currently waits for the event `from`. If so, also restarts its timeout, so that each response of a long-lived stream may wait for memory as long as the first.
+    /// Returns whether the stream `id` currently waits for the event `from`. If so, also restarts
+    /// its timeout, so that each response of a long-lived stream may wait for memory as long as the
+    /// first.
     fn refresh_if_waiting(&mut self, id: CallId, from: CallWait, now_ms: u64) -> bool {
         let ServiceCall { wait, state, .. } = self.calls.expect_mut(id);
         if *wait == from {
@@ -160,7 +167,10 @@ impl ClientService {
             self.pending_writes += 1;
         }
 
-        // A write's ticket, its entry in the accounting of the write queue, is removed when the write is applied. So a call that still has one has timed out, was cancelled or has failed. Remove its write from the queue, or, if it was proposed, stop counting it as in flight.
+        // A write's ticket, its entry in the accounting of the write queue, is removed when the
+        // write is applied. So a call that still has one has timed out, was cancelled or has
+        // failed. Remove its write from the queue, or, if it was proposed, stop counting it as in
+        // flight.
         if let Some(ticket) = call.ticket.take() {
             let queue = &mut self.writes[ticket.lane];
             if before == CallWait::Admission {

@@ -18,14 +18,17 @@ use crate::service::call_id::CallId;
 use crate::service::context::CallWrite;
 use crate::service::error::OverloadCause;
 
-/// New writes wait while too many bytes are proposed but not applied. A single write counts toward that limit with at most this size. Otherwise a few large writes would reach even the highest such limit, which follows the bytes that may be in flight to a follower.
+/// New writes wait while too many bytes are proposed but not applied. A single write counts toward
+/// that limit with at most this size. Otherwise a few large writes would reach even the highest
+/// such limit, which follows the bytes that may be in flight to a follower.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
 /// An entry in the queue of waiting writes: a single write, or a group of writes that wait
 /// together.
 pub(super) enum QueuedWrite {
     Write(CallId, CallWrite),
-    /// Small writes of one client that wait together. The id is their key in `GroupedWrites::waiting`.
+    /// Small writes of one client that wait together. The id is their key in
+    /// `GroupedWrites::waiting`.
     Group(CallId),
 }
 
@@ -36,7 +39,9 @@ impl ClientService {
         let (kind, bytes) = call.envelope.classify_write(&write);
         let lane = WriteLane::of(kind, bytes);
 
-        // The call already has a ticket (a position in the queue) if its write was waiting in a group of writes that has just been broken up. Reuse it, so that the write does not move to the back.
+        // The call already has a ticket (a position in the queue) if its write was waiting in a
+        // group of writes that has just been broken up. Reuse it, so that the write does not move
+        // to the back.
         let ticket = match call.ticket {
             Some(kept) if call.wait == CallWait::Admission && kept.lane == lane => kept,
             _ => self.writes[lane].new_ticket(0),
@@ -78,7 +83,9 @@ impl ClientService {
         has_admitted
     }
 
-    /// Proposes the next waiting write in `lane`, the queue for one kind of write. Clients take turns, with equal shares of the bytes. If the next entry is a group of small writes, proposes as many of them as fit.
+    /// Proposes the next waiting write in `lane`, the queue for one kind of write. Clients take
+    /// turns, with equal shares of the bytes. If the next entry is a group of small writes,
+    /// proposes as many of them as fit.
     fn admit_next(&mut self, lane: WriteLane, now_ms: u64) {
         let (client, ticket, queued) = self.writes[lane].select_next().expect("a write waits");
         if let QueuedWrite::Group(id) = *queued {
@@ -91,7 +98,10 @@ impl ClientService {
         self.admit_write(id, ticket, write, now_ms);
     }
 
-    /// Returns whether the replica has capacity for another write from `lane`, the queue for one kind of write. If not, stores the reason for the error of writes that time out. If memory or disk space is the reason, also makes the waiting puts release their reserved resources, so that deletes can proceed.
+    /// Returns whether the replica has capacity for another write from `lane`, the queue for one
+    /// kind of write. If not, stores the reason for the error of writes that time out. If memory or
+    /// disk space is the reason, also makes the waiting puts release their reserved resources, so
+    /// that deletes can proceed.
     pub(super) fn poll_capacity(&mut self, lane: WriteLane, now_ms: u64) -> bool {
         let queue = &mut self.writes[lane];
         let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
@@ -152,7 +162,9 @@ impl ClientService {
         let call = self.calls.get(id).expect("the call is open");
         let head = &call.envelope.head;
         if self.is_too_late(ticket.lane, call, head.timeout_ms, head.request_ms, now_ms) {
-            // Reject the write, because it would probably miss its deadline. That prediction is based on the duration of commits, so report slow commits (`Backlog`) as the cause, even if the write has waited for memory or a snapshot.
+            // Reject the write, because it would probably miss its deadline. That prediction is
+            // based on the duration of commits, so report slow commits (`Backlog`) as the cause,
+            // even if the write has waited for memory or a snapshot.
             return self.fail(
                 id,
                 RequestFailure::Overloaded,

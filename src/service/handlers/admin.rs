@@ -32,7 +32,9 @@ pub(crate) fn status(
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
 
-    // The response field `unready` is a text that says why this member is not ready, preceded by any advice for the operator. Clients of earlier releases recognize the reason by the end of that text, so it must come last.
+    // The response field `unready` is a text that says why this member is not ready, preceded by
+    // any advice for the operator. Clients of earlier releases recognize the reason by the end of
+    // that text, so it must come last.
     let not_ready = cx.shared.not_ready_reason(cx.replica);
     let note = cx.replica.advice();
     let preface = note.as_ref().map_or_default(|text| format!("{text}; "));

@@ -127,7 +127,8 @@ pub(crate) fn cache_login_result(
     auth: &AuthStore,
     tokens: &mut AuthCache,
 ) {
-    // The user's password may have changed while bcrypt was running. Cache the result only if it was compared with the current hash.
+    // The user's password may have changed while bcrypt was running. Cache the result only if it
+    // was compared with the current hash.
     let (user, hash) = stored_hash(name, auth);
     if !result.is_comparison || result.hash != hash {
         return;
@@ -182,7 +183,8 @@ pub(crate) fn log_in(
         login.set_verified(user?);
     }
 
-    // Release this call's slot for running bcrypt even if it verified nothing. It may have waited for that slot while another call on its connection verified the same password.
+    // Release this call's slot for running bcrypt even if it verified nothing. It may have waited
+    // for that slot while another call on its connection verified the same password.
     cx.release(BudgetKind::PasswordJobs);
     Ok(())
 }
@@ -302,7 +304,8 @@ fn verify_password(
         return user.ok_or(AuthError::AuthFailed.into());
     }
 
-    // `wrong_passwords` detects a flood of wrong passwords, during which large requests are rejected instead of queued. No password check is running, so any flood is over.
+    // `wrong_passwords` detects a flood of wrong passwords, during which large requests are
+    // rejected instead of queued. No password check is running, so any flood is over.
     if cx.shared.budget(BudgetKind::PasswordJobs).used() == 0 {
         cx.shared.wrong_passwords.set(0);
     }
@@ -338,7 +341,8 @@ fn hash_password(
         return Err(AuthError::LongPassword.into());
     }
 
-    // The call may have run a bcrypt job to verify its caller's password. Ignore that result: it holds the caller's hash, which must not be stored as the hash of the new password.
+    // The call may have run a bcrypt job to verify its caller's password. Ignore that result: it
+    // holds the caller's hash, which must not be stored as the hash of the new password.
     let made = cx.state.job_result.as_ref().filter(|result| !result.is_comparison);
     let hash = made.map(|result| result.hash.clone());
     let cost = cx.shared.limits.bcrypt_cost;

@@ -44,7 +44,9 @@ pub(crate) fn snapshot(
         return Err(cx.sleep_or_fail(Error::Overloaded(OverloadCause::LargeWrite)));
     };
 
-    // The encoder for etcd's file format keeps all keys and values that it has read until it has sorted them. So the store must keep counting the memory of those that are overwritten meanwhile.
+    // The encoder for etcd's file format keeps all keys and values that it has read until it has
+    // sorted them. So the store must keep counting the memory of those that are overwritten
+    // meanwhile.
     if !is_native {
         cx.replica.reader().retain_pages(&view);
     }
@@ -114,7 +116,9 @@ impl CallStream<SnapshotRequest, SnapshotResponse> for BackupStream {
             self.file.push(page);
         } else if matches!(self.file.encoder, BackupEncoder::Etcd(_)) && !store.is_open(&self.view)
         {
-            // The store has closed the point-in-time view that this backup reads, for example because its overwritten values took too much memory. The encoder for etcd's format still references those values, so end the backup to free them.
+            // The store has closed the point-in-time view that this backup reads, for example
+            // because its overwritten values took too much memory. The encoder for etcd's format
+            // still references those values, so end the backup to free them.
             return Err(Error::BackupEnded.into());
         } else if !self.file.finish_some(part_bytes) {
             return Ok(StreamStep::End);

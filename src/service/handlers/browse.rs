@@ -30,7 +30,9 @@ const MAX_ENTRIES: usize = 8192;
 /// A response is full once its names total this many bytes for each entry that the request's limit
 /// allows.
 const TEXT_BYTES_PER_ENTRY: usize = 128;
-/// A `Browse` response is full once its key and folder names reach a total size that follows from the request's limit on entries. That size is at least this large, so that a small limit still leaves room for long names.
+/// A `Browse` response is full once its key and folder names reach a total size that follows from
+/// the request's limit on entries. That size is at least this large, so that a small limit still
+/// leaves room for long names.
 const MIN_TEXT_BYTES: usize = 32 << 10;
 /// An entry includes at most this many bytes of its key's value.
 const MAX_VALUE_BYTES: usize = 128;
@@ -110,7 +112,9 @@ pub(crate) fn browse(
     })))
 }
 
-/// Scans the keys of one `Browse` call in short steps, between which other calls run. It responds when the response is full, the range ends, or `MAX_SLICES` steps are done. The client can then continue with another call.
+/// Scans the keys of one `Browse` call in short steps, between which other calls run. It responds
+/// when the response is full, the range ends, or `MAX_SLICES` steps are done. The client can then
+/// continue with another call.
 struct BrowseStream {
     scan: RangeScan,
     start_revision: Revision,
@@ -178,7 +182,9 @@ impl BrowseEntries {
             self.entries.push(BrowseEntry { name, is_folder, ..BrowseEntry::default() });
         }
 
-        // An entry of the response may stand for many keys, such as a folder or the waiters of a lock. It shows the revisions and the lease of the oldest, which for a lock is the holder's key.
+        // An entry of the response may stand for many keys, such as a folder or the waiters of a
+        // lock. It shows the revisions and the lease of the oldest, which for a lock is the
+        // holder's key.
         let entry = self.entries.last_mut().expect("the key has an entry");
         if entry.keys == 0 || item.created.0 < entry.create_revision {
             entry.create_revision = item.created.0;

@@ -31,10 +31,13 @@ use crate::types::Revision;
 
 /// The memory that one collected version of a sorted range takes, without its key and value.
 pub(super) const COLLECTED_BYTES: usize = 48;
-/// A large response is measured before it is sent, which reads all its ranges. The first range stays in memory until it is sent, and further ones while the kept keys total at most this multiple of `keys_per_slice`. The others are read a second time, which bounds the memory.
+/// A large response is measured before it is sent, which reads all its ranges. The first range
+/// stays in memory until it is sent, and further ones while the kept keys total at most this
+/// multiple of `keys_per_slice`. The others are read a second time, which bounds the memory.
 const KEPT_SLICES: usize = 16;
 
-/// One element in the description of a large protobuf response that is not built yet. The elements are measured before any is sent, because each message begins with its length.
+/// One element in the description of a large protobuf response that is not built yet. The elements
+/// are measured before any is sent, because each message begins with its length.
 pub(super) enum OutlineItem {
     /// Encoded fields.
     Fields(Vec<u8>),
@@ -52,25 +55,30 @@ pub(super) struct RangeKeys {
     pub(super) request: RangeRequest,
 }
 
-/// A part of a large response that has been counted toward the lengths of its enclosing messages, and waits to be sent.
+/// A part of a large response that has been counted toward the lengths of its enclosing messages,
+/// and waits to be sent.
 enum MeasuredItem {
     Kept(MessageFragment),
-    /// A range whose keys were read to measure their size, and then freed to save memory. It is read again when it is next to be sent.
+    /// A range whose keys were read to measure their size, and then freed to save memory. It is
+    /// read again when it is next to be sent.
     Dropped(RangeKeys),
 }
 
 /// Says whether a range stays in memory between being measured and being sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RangeRetention {
-    /// The range's keys are still being read. Whether they stay in memory until they are sent depends on their number.
+    /// The range's keys are still being read. Whether they stay in memory until they are sent
+    /// depends on their number.
     Undecided,
     /// The range's keys stay in memory after their size is measured, until they are sent.
     Kept,
-    /// The range's keys are freed after their size is measured, to save memory, and are read again to be sent.
+    /// The range's keys are freed after their size is measured, to save memory, and are read again
+    /// to be sent.
     Dropped,
 }
 
-/// The progress on one range of a large response. Its keys are first read from the store, and then divided into parts of about `chunk_bytes`. Both take several steps, so that other calls can run.
+/// The progress on one range of a large response. Its keys are first read from the store, and then
+/// divided into parts of about `chunk_bytes`. Both take several steps, so that other calls can run.
 struct RangeInProgress {
     tag: u8,
     reading: RangeRead,
@@ -92,23 +100,31 @@ enum ResponsePhase {
 pub(super) struct ChunkedResponse {
     /// The revision for ranges that do not specify one.
     revision: Revision,
-    /// The header for each `RangeResponse` in this response. Its `revision` is overwritten by each range's read.
+    /// The header for each `RangeResponse` in this response. Its `revision` is overwritten by each
+    /// range's read.
     header: ResponseHeader,
     phase: ResponsePhase,
-    /// The parts of the response whose encoded sizes are not known yet. They are measured from last to first, because a message's length precedes its fields.
+    /// The parts of the response whose encoded sizes are not known yet. They are measured from last
+    /// to first, because a message's length precedes its fields.
     outline: Vec<OutlineItem>,
     read: Option<RangeInProgress>,
-    /// The parts of the response whose encoded sizes are known and that are not sent yet, in the order of sending.
+    /// The parts of the response whose encoded sizes are known and that are not sent yet, in the
+    /// order of sending.
     measured: VecDeque<MeasuredItem>,
     /// The total size of the elements that are measured so far.
     len_bytes: usize,
-    /// The response is measured from its end to its start. For each nested message that is partly measured, this holds the value of `len_bytes` at its end. The difference at its start is its length prefix.
+    /// The response is measured from its end to its start. For each nested message that is partly
+    /// measured, this holds the value of `len_bytes` at its end. The difference at its start is its
+    /// length prefix.
     message_ends: Vec<usize>,
-    /// The number of keys that stay in memory from being measured until they are sent. It decides whether further ranges may stay too, and how much memory the call reserves.
+    /// The number of keys that stay in memory from being measured until they are sent. It decides
+    /// whether further ranges may stay too, and how much memory the call reserves.
     kept_keys: usize,
-    /// The number of keys in the largest range that was freed after measuring its size. Such ranges are read again one at a time for sending, so the call reserves memory for this many.
+    /// The number of keys in the largest range that was freed after measuring its size. Such ranges
+    /// are read again one at a time for sending, so the call reserves memory for this many.
     dropped_keys: usize,
-    /// The size of the response's parts other than the keys of its ranges, such as headers and length prefixes. They are already encoded, so the call reserves memory for all of them.
+    /// The size of the response's parts other than the keys of its ranges, such as headers and
+    /// length prefixes. They are already encoded, so the call reserves memory for all of them.
     copied_bytes: usize,
 }
 
@@ -207,7 +223,9 @@ impl ChunkedResponse {
         self.measured.is_empty()
     }
 
-    /// Does one step toward the next chunk of the response: measures the size of a part, or reads keys of a range. Returns the work done, in about one unit for each key, or `None` once a chunk is ready to be sent.
+    /// Does one step toward the next chunk of the response: measures the size of a part, or reads
+    /// keys of a range. Returns the work done, in about one unit for each key, or `None` once a
+    /// chunk is ready to be sent.
     fn prepare(
         &mut self,
         max_work: usize,
@@ -229,7 +247,8 @@ impl ChunkedResponse {
             }
             Some(OutlineItem::Keys(keys)) => self.begin_read(keys),
             None if self.phase == ResponsePhase::Measuring => self.phase = ResponsePhase::Measured,
-            // The size of the whole response is known, so it can be sent. If its next part is a range whose keys were freed after measuring to save memory, read them again first.
+            // The size of the whole response is known, so it can be sent. If its next part is a
+            // range whose keys were freed after measuring to save memory, read them again first.
             None => {
                 match self.measured.pop_front_if(|item| matches!(item, MeasuredItem::Dropped(_))) {
                     Some(MeasuredItem::Dropped(keys)) => self.begin_read(keys),
@@ -250,7 +269,9 @@ impl ChunkedResponse {
         self.read = Some(RangeInProgress::new(tag, RangeRead::new(request, self.revision)));
     }
 
-    /// Does the next step for the range in `self.read`: reads more of its keys from the store or, once all are read, measures the next chunk of them. Returns the work done, in about one unit for each key.
+    /// Does the next step for the range in `self.read`: reads more of its keys from the store or,
+    /// once all are read, measures the next chunk of them. Returns the work done, in about one unit
+    /// for each key.
     fn continue_read(&mut self, max_work: usize, cx: &HandlerContext<'_>) -> HandlerResult<usize> {
         let store = cx.replica.store();
         let limits = &cx.shared.limits;
@@ -291,7 +312,9 @@ impl ChunkedResponse {
         Ok(work)
     }
 
-    /// Finishes the range in `self.read` by putting it at the front of `measured`, the parts that wait to be sent. If its keys were freed to save memory, puts its request there instead, to be read again.
+    /// Finishes the range in `self.read` by putting it at the front of `measured`, the parts that
+    /// wait to be sent. If its keys were freed to save memory, puts its request there instead, to
+    /// be read again.
     fn end_read(&mut self) {
         let RangeInProgress { tag, reading, retention, fragments, len_bytes } =
             self.read.take().expect("a range is being read");

@@ -156,7 +156,9 @@ impl LeaderStream {
         match self.queue.find(None, cx)? {
             Some(leader) => Ok(leader),
             None if !self.is_observing => Err(Error::NoElectedLeader.into()),
-            // The search found no candidate, but one of the election's keys changed while it ran. The watcher has already fired and will not wake the call again, so repeat the search instead of waiting.
+            // The search found no candidate, but one of the election's keys changed while it ran.
+            // The watcher has already fired and will not wake the call again, so repeat the search
+            // instead of waiting.
             None if cx.watchers.has_woken(cx.id) => Err(Suspend::Yield),
             None => Err(Suspend::WaitForEvent(None)),
         }
@@ -171,7 +173,8 @@ impl CallStream<LeaderRequest, LeaderResponse> for LeaderStream {
             self.pending = Some(self.next_leader_version(cx)?);
         }
 
-        // Reserve memory for the response. If that suspends the call, the leader's key stays in `pending`, and is sent when the call runs again.
+        // Reserve memory for the response. If that suspends the call, the leader's key stays in
+        // `pending`, and is sent when the call runs again.
         cx.reserve(BudgetKind::EventBytes, self.pending.iter().map(Version::payload_bytes).sum())?;
         self.last_sent = self.pending.take();
 

@@ -177,7 +177,9 @@ struct ChangeWaiter {
 }
 
 impl ChangeWaiter {
-    /// Starts a long poll: a wait for a change of the requested keys after the revision `request.since`. Returns `None`, so that the call responds at once, if `since` is 0, compacted or in the future. The store then cannot tell whether the keys have changed since.
+    /// Starts a long poll: a wait for a change of the requested keys after the revision
+    /// `request.since`. Returns `None`, so that the call responds at once, if `since` is 0,
+    /// compacted or in the future. The store then cannot tell whether the keys have changed since.
     fn begin(
         request: &KeysRequest,
         cx: &mut HandlerContext<'_>,

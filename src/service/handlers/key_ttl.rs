@@ -99,7 +99,9 @@ impl PutTtlRequest {
             && lease.ttl_s.cast_signed() == self.ttl_s.max(ClientLimits::MIN_TTL_S)
             && store.leased_keys(lease.id).nth(1).is_none();
 
-        // The lease is renewed before the put is applied, but a put that fails must not extend the key's life. So predict whether the put will pass its preconditions, the quotas and the alarms.
+        // The lease is renewed before the put is applied, but a put that fails must not extend the
+        // key's life. So predict whether the put will pass its preconditions, the quotas and the
+        // alarms.
         let is_listed = self.compared_revisions().any(|revision| revision == current.revision.0);
         let branch = if is_listed { &self.txn.failure } else { &self.txn.success };
         let alarms = cx.replica.alarms();
@@ -277,17 +279,23 @@ impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
             }
             (PutStage::Writing(id), Some(Err(_))) | (PutStage::Revoking(id, _), _) => *id,
             (PutStage::Renewing(_), _) => {
-                // The call ends before its put, and `applied` may hold the result of renewing the key's lease. Clear it, or the audit log would report the put as executed.
+                // The call ends before its put, and `applied` may hold the result of renewing the
+                // key's lease. Clear it, or the audit log would report the put as executed.
                 cx.state.applied = None;
                 return;
             }
             _ => return,
         };
 
-        // The key was not written, but `applied` may hold the successful result of granting its lease. Clear it, or the audit log would report the put as executed.
+        // The key was not written, but `applied` may hold the successful result of granting its
+        // lease. Clear it, or the audit log would report the put as executed.
         cx.state.applied = None;
 
-        // The unused lease must be revoked although this call is ending. `claims` retries a write until it is applied, normally to clean up after a `Lock` call, and files it under that call's id. Use the lease id instead. The two cannot collide: this lease id has bit 62 set, and the ids of `Lock` calls come from `generate_id`, which counts up from below 2^62.
+        // The unused lease must be revoked although this call is ending. `claims` retries a write
+        // until it is applied, normally to clean up after a `Lock` call, and files it under that
+        // call's id. Use the lease id instead. The two cannot collide: this lease id has bit 62
+        // set, and the ids of `Lock` calls come from `generate_id`, which counts up from below
+        // 2^62.
         let revoke = Some(Command::Lease(LeaseCommand::Revoke(id)));
         cx.shared.claims.borrow_mut().close(id.cast_unsigned(), revoke, cx.replica, cx.now_ms);
     }
@@ -296,7 +304,8 @@ impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
 /// Renews the lease of a key, and then checks that the key still has that lease.
 struct KeyRenewal {
     key: Bytes,
-    /// The lease that the key had when its renewal was proposed, or `None` before that. The call succeeds only if the key still has this lease once the renewal is applied.
+    /// The lease that the key had when its renewal was proposed, or `None` before that. The call
+    /// succeeds only if the key still has this lease once the renewal is applied.
     renewed_lease: Option<i64>,
 }
 
@@ -313,7 +322,8 @@ impl CallStream<RenewKeyRequest, bool> for KeyRenewal {
         if cx.replica.store().lease(id).is_none() {
             return Ok(StreamStep::Last(false));
         }
-        // The first pass only finds the key's lease, so call `next` again to renew it. If the key has another lease after the renewal, sleep and then renew that one.
+        // The first pass only finds the key's lease, so call `next` again to renew it. If the key
+        // has another lease after the renewal, sleep and then renew that one.
         match self.renewed_lease.replace(id) {
             None => self.next(cx),
             Some(renewed) if renewed == id => Ok(StreamStep::Last(true)),

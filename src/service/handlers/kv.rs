@@ -139,7 +139,9 @@ fn query(
         estimate.map_or_else(|| max_memory_bytes(cx), |cost| cost.bytes),
     )?;
 
-    // Execute a read-only transaction in one go if it fits the work that a call may do before others run (`keys_per_slice`). Each key counts twice: once for finding it, and once for copying it.
+    // Execute a read-only transaction in one go if it fits the work that a call may do before
+    // others run (`keys_per_slice`). Each key counts twice: once for finding it, and once for
+    // copying it.
     if estimate.is_some_and(|estimate| 2 * estimate.keys <= limits.keys_per_slice)
         && let Some(response) =
             cx.replica.reader().try_query(request.clone(), limits.keys_per_slice)?
@@ -174,7 +176,9 @@ pub(crate) fn txn_response(
     header: ResponseHeader,
     effect: CommandEffect,
 ) -> Result<TxnResponse, Error> {
-    // Applying a transaction always gives `CommandEffect::Txn`. But a member with a full disk gets the result from the leader instead, and a faulty leader could send it in an old format that lacks the response. The outcome is then unknown.
+    // Applying a transaction always gives `CommandEffect::Txn`. But a member with a full disk gets
+    // the result from the leader instead, and a faulty leader could send it in an old format that
+    // lacks the response. The outcome is then unknown.
     let CommandEffect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
     Ok(TxnResponse { header: Some(header), ..*response })
 }

@@ -69,7 +69,9 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
     ) -> HandlerResult<StreamStep<MessageChunk<TxnResponse>>> {
         let keys_per_slice = cx.shared.limits.keys_per_slice;
         if !cx.replica.store().is_held(&self.hold) {
-            // The store has freed the revision that the transaction was reading, for example for lack of memory. Start over at the current revision, unless a part of the response was already sent.
+            // The store has freed the revision that the transaction was reading, for example for
+            // lack of memory. Start over at the current revision, unless a part of the response was
+            // already sent.
             if self.chunked.as_ref().is_some_and(ChunkedResponse::is_sending) {
                 return Err(Error::ReadEnded.into());
             }
@@ -99,7 +101,9 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
     }
 }
 
-/// Serves a transaction whose deletes have `prev_kv`, and cover too many keys to collect them while its log entry is applied. It is committed without `prev_kv`, and the deleted keys are then read at the previous revision.
+/// Serves a transaction whose deletes have `prev_kv`, and cover too many keys to collect them while
+/// its log entry is applied. It is committed without `prev_kv`, and the deleted keys are then read
+/// at the previous revision.
 pub(super) struct LargeDelete {
     request: TxnRequest,
     /// The transaction that is logged: `request` without `prev_kv` in its deletes.
@@ -107,13 +111,17 @@ pub(super) struct LargeDelete {
     /// True if the call is a `DeleteRange` and not a `Txn`, so that its response is a
     /// `DeleteRangeResponse`.
     is_delete_range: bool,
-    /// Pins the revision before the delete, so that the deleted keys can still be read for `prev_kvs`. It is pinned before the proposal, because a compaction may be applied together with the delete.
+    /// Pins the revision before the delete, so that the deleted keys can still be read for
+    /// `prev_kvs`. It is pinned before the proposal, because a compaction may be applied together
+    /// with the delete.
     hold: Option<RevisionHold>,
     chunked: ChunkedResponse,
 }
 
 impl LargeDelete {
-    /// Prepares to retry a transaction that failed with [`StoreError::LargeTxn`] because it returns too many keys. The retry omits `prev_kv`, and reads the deleted keys afterwards. Fails if no delete has `prev_kv`, or if the transaction deletes a key that it has put.
+    /// Prepares to retry a transaction that failed with [`StoreError::LargeTxn`] because it returns
+    /// too many keys. The retry omits `prev_kv`, and reads the deleted keys afterwards. Fails if no
+    /// delete has `prev_kv`, or if the transaction deletes a key that it has put.
     pub(super) fn new(
         request: TxnRequest,
         is_delete_range: bool,
@@ -125,7 +133,8 @@ impl LargeDelete {
         if !clear_prev_kv(&mut logged) || deletes_own_put(&request) {
             return Err(StoreError::LargeTxn.into());
         }
-        // A call in a pipeline (a stream that carries many calls) cannot have such a large response. Fail now, or the client would get that error only after the keys were deleted.
+        // A call in a pipeline (a stream that carries many calls) cannot have such a large
+        // response. Fail now, or the client would get that error only after the keys were deleted.
         if cx.state.is_pipelined {
             return Err(Error::RangeTooLarge(cx.shared.limits.txn.message_bytes()).into());
         }
@@ -138,7 +147,9 @@ impl LargeDelete {
         })
     }
 
-    /// Commits the transaction with `prev_kv` cleared, so that applying it collects no keys. Then sets up `chunked`, which reads the deleted keys at the previous revision and sends them as `prev_kvs`.
+    /// Commits the transaction with `prev_kv` cleared, so that applying it collects no keys. Then
+    /// sets up `chunked`, which reads the deleted keys at the previous revision and sends them as
+    /// `prev_kvs`.
     fn commit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let (header, effect) = cx.commit(|cx| {
             // An earlier attempt may still keep old versions from being freed. Release them, so
@@ -183,14 +194,18 @@ impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
         let Some(at) = cx.state.executed_at else {
             self.commit(cx)?;
-            // Yield before sending the deleted keys, so that the caller's permission to read them is checked again. It may have been revoked during the commit, and a call that resumes with a commit's result skips that check.
+            // Yield before sending the deleted keys, so that the caller's permission to read them
+            // is checked again. It may have been revoked during the commit, and a call that resumes
+            // with a commit's result skips that check.
             return Err(Suspend::Yield);
         };
         let store = cx.replica.store();
         if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
             return Err(Error::ReadEnded.into());
         }
-        // With an older store format, a member can get the result of a write from the leader before it has applied the write itself. Wait for that, because the deleted keys are read from the local store.
+        // With an older store format, a member can get the result of a write from the leader before
+        // it has applied the write itself. Wait for that, because the deleted keys are read from
+        // the local store.
         if store.revision() < at {
             return Err(cx.sleep_or_fail(Error::NotCaughtUp));
         }
@@ -221,10 +236,13 @@ fn clear_prev_kv(request: &mut TxnRequest) -> bool {
     had_any
 }
 
-/// Describes a large transaction response as a list of parts that `ChunkedResponse` sends. Small fields are encoded at once. For the keys of a range or of `prev_kvs`, the list has only the request, which is read later.
+/// Describes a large transaction response as a list of parts that `ChunkedResponse` sends. Small
+/// fields are encoded at once. For the keys of a range or of `prev_kvs`, the list has only the
+/// request, which is read later.
 #[derive(Default)]
 struct OutlineBuilder {
-    /// True if the store has evaluated the transaction without reading its ranges, as for a large read-only one. Their empty results are then replaced by requests to read the keys later.
+    /// True if the store has evaluated the transaction without reading its ranges, as for a large
+    /// read-only one. Their empty results are then replaced by requests to read the keys later.
     lacks_ranges: bool,
     items: Vec<OutlineItem>,
     /// The deletes that were added so far. A key that two of them cover is returned only by the
@@ -266,7 +284,9 @@ impl OutlineBuilder {
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
         self.items.push(OutlineItem::Fields(response.encode_to_vec()));
         let ranges = self.deleted.add(request).into_iter();
-        // `prev_kvs` is filled by reading the deleted range at the revision before the response's. Skip that if nothing was deleted: the transaction may then have created no revision, and the read would find keys that an earlier write has deleted.
+        // `prev_kvs` is filled by reading the deleted range at the revision before the response's.
+        // Skip that if nothing was deleted: the transaction may then have created no revision, and
+        // the read would find keys that an earlier write has deleted.
         if request.prev_kv && response.deleted > 0 {
             self.items.extend(
                 ranges.map(|request| OutlineItem::Keys(RangeKeys { tag: PREV_KVS, request })),

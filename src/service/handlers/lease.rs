@@ -34,7 +34,8 @@ const MAX_DEFERRED: usize = 128;
 /// A renewal is held back to share a commit only if its lease has this much time left, in addition
 /// to the time for a commit.
 const MIN_LEFT_MS: u64 = 1_000;
-/// A user that holds less than the number of all leases divided by this gets higher limits for new leases. So one user with very many leases cannot block the others.
+/// A user that holds less than the number of all leases divided by this gets higher limits for new
+/// leases. So one user with very many leases cannot block the others.
 const SMALL_SHARE_DIVISOR: usize = 100;
 
 pub(crate) fn grant(
@@ -66,7 +67,8 @@ fn check_share(user: UserId, cx: &HandlerContext<'_>) -> Result<(), Error> {
     let count = store.leases().len();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_DIVISOR < count;
 
-    // With access control, a user that holds 1% or more of all leases is rejected at 90% of `MAX_LEASES`. The rest stays available, so that this user cannot block the others.
+    // With access control, a user that holds 1% or more of all leases is rejected at 90% of
+    // `MAX_LEASES`. The rest stays available, so that this user cannot block the others.
     let keeps_last_tenth = store.auth().is_enabled() && !holds_few;
     let max_count =
         if keeps_last_tenth { ClientLimits::MAX_LEASES / 10 * 9 } else { ClientLimits::MAX_LEASES };
@@ -135,11 +137,13 @@ fn describe(id: i64, cx: &HandlerContext<'_>) -> pb::LeaseTimeToLiveResponse {
     }
 }
 
-/// Serves `LeaseTimeToLive` with `keys` set. Collects the keys attached to the lease in several steps, so that other calls can run, but all at one revision.
+/// Serves `LeaseTimeToLive` with `keys` set. Collects the keys attached to the lease in several
+/// steps, so that other calls can run, but all at one revision.
 #[derive(Default)]
 struct LeaseKeysStream {
     id: i64,
-    /// The version of the users and roles when the search for the lease's keys began. If it changes, the search restarts, so that the caller's permissions are checked again.
+    /// The version of the users and roles when the search for the lease's keys began. If it
+    /// changes, the search restarts, so that the caller's permissions are checked again.
     auth_version: u64,
     search: Option<LeaseKeySearch>,
     response: pb::LeaseTimeToLiveResponse,
@@ -223,13 +227,15 @@ struct LeaseListStream {
     next_id: i64,
     /// True once all leases have been visited.
     has_all: bool,
-    /// The expiry time and id of each lease that is collected for the list. This heap is emptied into `sorted` in small steps, so that sorting many leases does not block other calls.
+    /// The expiry time and id of each lease that is collected for the list. This heap is emptied
+    /// into `sorted` in small steps, so that sorting many leases does not block other calls.
     unsorted: BinaryHeap<Reverse<(u64, i64)>>,
     sorted: Vec<pb::LeaseStatus>,
 }
 
 impl LeaseListStream {
-    /// Collects a bounded number of further leases in `unsorted`, and checks that the caller may see them. If more remain, yields so that other calls can run.
+    /// Collects a bounded number of further leases in `unsorted`, and checks that the caller may
+    /// see them. If more remain, yields so that other calls can run.
     fn visit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let bytes = cx.replica.store().leases().len() * LISTED_BYTES;
         cx.reserve(BudgetKind::ResponseBytes, bytes)?;
@@ -296,13 +302,17 @@ struct KeepAliveStream {
     ids: VecDeque<i64>,
     /// The number of leading `ids` that the last proposed command renews.
     proposed_count: usize,
-    /// True if the command that renews the first `proposed_count` leases in `ids` is applied. Their responses may take several steps to send, and the flag keeps the command from being proposed again meanwhile.
+    /// True if the command that renews the first `proposed_count` leases in `ids` is applied. Their
+    /// responses may take several steps to send, and the flag keeps the command from being proposed
+    /// again meanwhile.
     is_committed: bool,
     /// The client has sent its last request.
     has_ended: bool,
     /// True once the stream has sent a response.
     has_responded: bool,
-    /// True if the renewals in `ids` may be held back briefly, to share a commit with those of other clients. That requires that all earlier requests have their responses, and that these are not proposed yet.
+    /// True if the renewals in `ids` may be held back briefly, to share a commit with those of
+    /// other clients. That requires that all earlier requests have their responses, and that these
+    /// are not proposed yet.
     may_defer: bool,
 }
 
@@ -319,7 +329,8 @@ impl KeepAliveStream {
                 .is_some_and(|lease| replica.lease_left_ms(lease) >= min_left_ms)
         };
 
-        // Hold renewals back only on a member that is up to date. One that is behind overestimates the time that a lease has left, and could let it expire.
+        // Hold renewals back only on a member that is up to date. One that is behind overestimates
+        // the time that a lease has left, and could let it expire.
         let is_current = || cx.shared.not_ready_reason(replica).is_none() && !replica.is_applying();
         !self.has_ended
             && self.ids.len() <= MAX_DEFERRED
@@ -328,9 +339,11 @@ impl KeepAliveStream {
             && cx.shared.renewals.borrow_mut().defer(cx.id, cx.state.client, cx.now_ms)
     }
 
-    /// Returns the command that renews the leases in `ids`, up to the first one with a key that the caller lacks the permission for.
+    /// Returns the command that renews the leases in `ids`, up to the first one with a key that the
+    /// caller lacks the permission for.
     ///
-    /// If that is the very first lease, the command contains it anyway. This member's users and roles may be out of date, so only the check when the command is applied may reject it.
+    /// If that is the very first lease, the command contains it anyway. This member's users and
+    /// roles may be out of date, so only the check when the command is applied may reject it.
     fn command(&mut self, cx: &HandlerContext<'_>) -> Command {
         let allowed = cx.permissions().map_or(0, |permissions| {
             let mut check = permissions.lease_checker(cx.replica.store());
@@ -362,7 +375,9 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
 
         if !self.is_committed {
             match cx.commit(|cx| Ok(self.command(cx))) {
-                // The whole command was denied, because a key that the caller may not use was attached to one of its leases after the proposal. Build it again: it then stops before that lease, so the earlier ones are still renewed.
+                // The whole command was denied, because a key that the caller may not use was
+                // attached to one of its leases after the proposal. Build it again: it then stops
+                // before that lease, so the earlier ones are still renewed.
                 Err(Suspend::Fail(error))
                     if error == AuthError::PermissionDenied.into() && self.proposed_count > 1 =>
                 {
@@ -386,7 +401,10 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
         self.is_committed = self.proposed_count > 0;
         self.may_defer = count == self.ids.len();
 
-        // Renewals may be held back to share a commit, which would slow down a client that awaits each response. So record this response, which exempts the client's address for a while. Skip that for a stream's first response, because a first request is never held back anyway.
+        // Renewals may be held back to share a commit, which would slow down a client that awaits
+        // each response. So record this response, which exempts the client's address for a while.
+        // Skip that for a stream's first response, because a first request is never held back
+        // anyway.
         if std::mem::replace(&mut self.has_responded, true) {
             let members = cx.replica.raft().configuration().members.len();
             cx.shared.renewals.borrow_mut().record_response(cx.state.client, members, cx.now_ms);
@@ -394,7 +412,9 @@ impl CallStream<LeaseKeepAliveRequest, ResponseBatch<LeaseKeepAliveResponse>> fo
         Ok(StreamStep::More(ResponseBatch(self.ids.drain(..count).map(response).collect())))
     }
 
-    /// Accepts more requests once all earlier ones are answered, and also while those are held back to share a commit. A new request may be for a lease that is about to expire, and must not wait behind them.
+    /// Accepts more requests once all earlier ones are answered, and also while those are held back
+    /// to share a commit. A new request may be for a lease that is about to expire, and must not
+    /// wait behind them.
     fn accepts_messages(&self) -> bool {
         self.ids.is_empty() || self.may_defer && self.ids.len() <= MAX_DEFERRED
     }

@@ -38,7 +38,9 @@ use crate::types::{ClaimWithdrawal, Command, LockClaim};
 /// The TTL, in seconds, of the lease that is granted for a candidate whose request names none.
 const DEFAULT_TTL_S: i64 = 60;
 
-/// One call's view of the keys that wait for a lock or election: their key range, the unfinished search for the oldest or the preceding key, and the watchers that wake the call when those keys change.
+/// One call's view of the keys that wait for a lock or election: their key range, the unfinished
+/// search for the oldest or the preceding key, and the watchers that wake the call when those keys
+/// change.
 pub(crate) struct LockQueue {
     prefix: Bytes,
     end: Bytes,
@@ -124,11 +126,17 @@ pub(crate) struct LockCandidate<R> {
     /// value.
     value: Option<Bytes>,
     stage: LockStage,
-    /// The id by which the store records that this call uses the candidate's key. A retried call shares the key, so cancelling a call deletes it only if no other id remains. The id is assigned at the first attempt to join the lock's queue.
+    /// The id by which the store records that this call uses the candidate's key. A retried call
+    /// shares the key, so cancelling a call deletes it only if no other id remains. The id is
+    /// assigned at the first attempt to join the lock's queue.
     claim_id: Option<u64>,
-    /// The value of a counter in the store when this call last proposed its key. The store ignores the proposal if the counter has risen since. A cancelled call raises it, so that its delayed proposal cannot create the key after the clean-up.
+    /// The value of a counter in the store when this call last proposed its key. The store ignores
+    /// the proposal if the counter has risen since. A cancelled call raises it, so that its delayed
+    /// proposal cannot create the key after the clean-up.
     epoch: u64,
-    /// True if the candidate's key already existed, because an earlier call with the same lease created it. That call's clean-up may still delete the key. So if the key disappears while the lease exists, this call joins the lock's queue again instead of failing.
+    /// True if the candidate's key already existed, because an earlier call with the same lease
+    /// created it. That call's clean-up may still delete the key. So if the key disappears while
+    /// the lease exists, this call joins the lock's queue again instead of failing.
     is_retry: bool,
     /// True if the request names no lease, so that the call grants one itself.
     needs_own_lease: bool,
@@ -139,11 +147,13 @@ pub(crate) struct LockCandidate<R> {
 enum LockStage {
     /// The call is creating its key.
     Joining,
-    /// Creating the candidate's key has failed with this error. Before it returns the error, the call revokes the lease that it granted because the request named none.
+    /// Creating the candidate's key has failed with this error. Before it returns the error, the
+    /// call revokes the lease that it granted because the request named none.
     Rejected(Error),
     /// The call is searching for the key just before its own.
     Searching { has_waited: bool },
-    /// The call waits for the deletion of this key, which belongs to the candidate just before it in the lock's queue.
+    /// The call waits for the deletion of this key, which belongs to the candidate just before it
+    /// in the lock's queue.
     Behind(Version),
     /// No older key exists. If the call has waited, it must confirm with a read index that its own
     /// key still exists.
@@ -174,7 +184,9 @@ impl<R> LockCandidate<R> {
         }
     }
 
-    /// Adds the caller to the lock's queue by creating the key `NAME/LEASE`, after granting a lease if the request names none. If an earlier call has created that key, it keeps its position in the queue.
+    /// Adds the caller to the lock's queue by creating the key `NAME/LEASE`, after granting a lease
+    /// if the request names none. If an earlier call has created that key, it keeps its position in
+    /// the queue.
     fn join(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let leader_key = &mut self.leader_key;
         if leader_key.lease == 0 {
@@ -189,7 +201,9 @@ impl<R> LockCandidate<R> {
         );
         leader_key.key = [&self.queue.prefix, id.as_bytes()].concat().into();
         let (_, CommandEffect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
-            // The store ignored the command. A cancelled `Lock` call whose own command had an unknown outcome has invalidated all such commands in flight, by raising the store's `claim_epoch`. Yield, so that this one is built and proposed again.
+            // The store ignored the command. A cancelled `Lock` call whose own command had an
+            // unknown outcome has invalidated all such commands in flight, by raising the store's
+            // `claim_epoch`. Yield, so that this one is built and proposed again.
             return Err(Suspend::Yield);
         };
 
@@ -208,7 +222,9 @@ impl<R> LockCandidate<R> {
     fn claim(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Command> {
         let LeaderKey { key, lease, .. } = self.leader_key.clone();
         let claim = LockClaim { key, lease, value: self.value.clone(), ..LockClaim::default() };
-        // Joining the lock's queue has the effect of a transaction that creates the key. Validate that transaction, and wait for the resources that it would need. Discard its command, because `Command::Claim` is logged instead.
+        // Joining the lock's queue has the effect of a transaction that creates the key. Validate
+        // that transaction, and wait for the resources that it would need. Discard its command,
+        // because `Command::Claim` is logged instead.
         txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.claim_id = self.claim_id.or_else(|| claims.open(cx.replica));
@@ -219,14 +235,18 @@ impl<R> LockCandidate<R> {
         Ok(Command::Claim(Box::new(LockClaim { id, epoch: self.epoch, granted, ..claim })))
     }
 
-    /// Returns the command that takes an ended `Lock` or `Campaign` call out of the lock's queue, so that its key does not block other candidates. Returns `None` if the client has received the lock, or if the key was definitely never created.
+    /// Returns the command that takes an ended `Lock` or `Campaign` call out of the lock's queue,
+    /// so that its key does not block other candidates. Returns `None` if the client has received
+    /// the lock, or if the key was definitely never created.
     fn withdrawal(&self, id: u64, state: &CallState) -> Option<Command> {
         let is_queued = match self.stage {
             LockStage::Joining | LockStage::Rejected(_) => false,
             LockStage::Granted => state.is_cancelled,
             LockStage::Searching { .. } | LockStage::Behind(_) | LockStage::First { .. } => true,
         };
-        // If the command that creates this call's key has an unknown outcome, it may reach the log after this removal, and the key would then block the lock. So raise the store's `claim_epoch` above the value in that command, which makes the store ignore it.
+        // If the command that creates this call's key has an unknown outcome, it may reach the log
+        // after this removal, and the key would then block the lock. So raise the store's
+        // `claim_epoch` above the value in that command, which makes the store ignore it.
         let min_epoch = if state.is_write_unresolved { self.epoch.saturating_add(1) } else { 0 };
         let withdrawal = ClaimWithdrawal { key: self.leader_key.key.clone(), id, min_epoch };
         (is_queued || state.is_write_unresolved).then(|| Command::Withdraw(Box::new(withdrawal)))
@@ -234,7 +254,9 @@ impl<R> LockCandidate<R> {
 }
 
 impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
-    /// Advances a `Lock` or `Campaign` call by one [`LockStage`]. Once the candidate's key is created, each step first checks that it still exists, because it is deleted if its lease expires.
+    /// Advances a `Lock` or `Campaign` call by one [`LockStage`]. Once the candidate's key is
+    /// created, each step first checks that it still exists, because it is deleted if its lease
+    /// expires.
     fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
         match &self.stage {
             LockStage::Joining => match self.join(cx) {
@@ -310,7 +332,9 @@ impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
         self.queue.reset(cx);
         let Some(id) = self.claim_id else { return };
         if cx.state.applied.is_some() && !matches!(self.stage, LockStage::Rejected(_)) {
-            // The call was cancelled while its write was in flight, and the result has now arrived. `join` processes that result, so that `stage` shows whether the candidate's key was created and must be removed from the lock's queue.
+            // The call was cancelled while its write was in flight, and the result has now arrived.
+            // `join` processes that result, so that `stage` shows whether the candidate's key was
+            // created and must be removed from the lock's queue.
             let _ = self.join(cx);
         }
         let withdrawal = self.withdrawal(id, cx.state);

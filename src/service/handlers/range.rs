@@ -123,7 +123,9 @@ struct LargeRange {
 impl LargeRange {
     fn begin_sending(&mut self, cx: &mut HandlerContext<'_>) {
         self.sending = self.collecting.take().map(|reading| {
-            // The response references the versions that it has read, so they stay in memory even if their keys are overwritten. Pin their revision, so that the store counts that memory as history. If the store needs the memory, it drops the pin and the call fails.
+            // The response references the versions that it has read, so they stay in memory even if
+            // their keys are overwritten. Pin their revision, so that the store counts that memory
+            // as history. If the store needs the memory, it drops the pin and the call fails.
             let hold = cx.replica.reader().hold(reading.revision(), ReaderKind::Client);
             (ChunkedResponse::of_range(reading, cx.replica.header()), hold)
         });

@@ -65,7 +65,9 @@ impl RangePageStream {
         if !cx.replica.reader().advance_read(&mut self.counting, cx.shared.limits.keys_per_slice)? {
             return Err(Suspend::Yield);
         }
-        // The keys are counted and sent by two separate reads, which must see the same revision. If the store has freed that revision, the count has restarted at a newer one and may not match the keys, so fail.
+        // The keys are counted and sent by two separate reads, which must see the same revision. If
+        // the store has freed that revision, the count has restarted at a newer one and may not
+        // match the keys, so fail.
         if !cx.replica.store().is_open(&self.view)
             || self.counting.revision() != self.view.revision()
         {

@@ -69,7 +69,10 @@ pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
     Some(&request.compare.first()?.key)
 }
 
-/// Estimates the keys that a transaction will visit and the size of its response, so that both can be reserved. Returns `None` if they are near or above the limits for one transaction, or if estimating takes more than `max_work`. For a transaction with many keys, first yields until other queued calls have run.
+/// Estimates the keys that a transaction will visit and the size of its response, so that both can
+/// be reserved. Returns `None` if they are near or above the limits for one transaction, or if
+/// estimating takes more than `max_work`. For a transaction with many keys, first yields until
+/// other queued calls have run.
 pub(super) fn estimate(
     request: &TxnRequest,
     max_work: usize,

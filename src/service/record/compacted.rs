@@ -55,7 +55,9 @@ impl CompactedWatches {
         None
     }
 
-    /// Resets the limits on log lines for compacted watches once their interval is over. If any watches were not logged because of those limits, returns one of them with the number of the others, for a summary line.
+    /// Resets the limits on log lines for compacted watches once their interval is over. If any
+    /// watches were not logged because of those limits, returns one of them with the number of the
+    /// others, for a summary line.
     pub(in crate::service) fn tick(&mut self, now_ms: u64) -> Option<(LogReason, CallRecord)> {
         if now_ms < self.ends_at_ms {
             return None;

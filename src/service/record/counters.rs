@@ -49,7 +49,9 @@ pub(in crate::service) struct CallCounters {
     total: CallLoad,
     began_ms: u64,
     reported_ms: u64,
-    /// The time span that the counted calls, bytes and errors cover, up to `reported_ms`. It decays by the same factor as those counts, so dividing them by it gives a moving average of their rates.
+    /// The time span that the counted calls, bytes and errors cover, up to `reported_ms`. It decays
+    /// by the same factor as those counts, so dividing them by it gives a moving average of their
+    /// rates.
     covered_ms: f64,
     /// A reused buffer for the name of a client's row.
     name: Vec<u8>,
@@ -60,7 +62,9 @@ impl CallCounters {
         CallCounters { began_ms: now_ms, reported_ms: now_ms, ..CallCounters::default() }
     }
 
-    /// Adds `load` (calls, bytes, milliseconds and errors) to the statistics of `mokv top`, for the client in `sample` and for the keys and prefixes in `request`. The key in `sample` is ignored.
+    /// Adds `load` (calls, bytes, milliseconds and errors) to the statistics of `mokv top`, for the
+    /// client in `sample` and for the keys and prefixes in `request`. The key in `sample` is
+    /// ignored.
     pub(in crate::service) fn add(
         &mut self,
         sample: CallSample<'_>,

@@ -107,14 +107,19 @@ pub(in crate::service) struct CallTrace {
     pub(in crate::service) times: CallTimes,
     /// The time at which the call's current wait began.
     pub(in crate::service) since_ms: u64,
-    /// A reading of the member's running total of the time in which committed entries were waiting to be applied, taken when the call's current wait began. Its growth during that wait is reported as time in the store (`store_ms`), not as time waiting for the quorum.
+    /// A reading of the member's running total of the time in which committed entries were waiting
+    /// to be applied, taken when the call's current wait began. Its growth during that wait is
+    /// reported as time in the store (`store_ms`), not as time waiting for the quorum.
     pub(in crate::service) behind_ms: u64,
     pub(in crate::service) response_bytes: u64,
-    /// True if the client has sent a request on this two-way stream. `mokv top` counts each such request as a call, and so does not count the stream itself.
+    /// True if the client has sent a request on this two-way stream. `mokv top` counts each such
+    /// request as a call, and so does not count the stream itself.
     pub(in crate::service) has_requests: bool,
     /// True once the last response has been passed to the transport.
     pub(in crate::service) has_responded: bool,
-    /// The unfinished log record of the call's write, if it will be logged. It is created at the proposal, while the caller's name can still be looked up: the write may delete that user or change its id.
+    /// The unfinished log record of the call's write, if it will be logged. It is created at the
+    /// proposal, while the caller's name can still be looked up: the write may delete that user or
+    /// change its id.
     pub(in crate::service) draft: Option<Box<CallRecord>>,
 }
 

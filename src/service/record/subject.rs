@@ -119,7 +119,8 @@ impl CallSubject {
         }
     }
 
-    /// Lists in this log record the `count` keys that a lease's revocation or expiry has deleted at `revision`. The request does not name them, so they are read from the store's events.
+    /// Lists in this log record the `count` keys that a lease's revocation or expiry has deleted at
+    /// `revision`. The request does not name them, so they are read from the store's events.
     fn add_deletes(&mut self, revision: Revision, count: usize, store: &Store) {
         let events = store.events_from(EventCursor::at(revision)).take(count.min(MAX_SPANS));
         for event in events.take_while(|event| event.revision() == revision) {
@@ -135,7 +136,8 @@ impl CallSubject {
         }
     }
 
-    /// Adds a key or range to this log record. Beyond `MAX_SPANS` of them, only counts it in `omitted`.
+    /// Adds a key or range to this log record. Beyond `MAX_SPANS` of them, only counts it in
+    /// `omitted`.
     pub(in crate::service) fn add_span(&mut self, span: KeySpan<'_>) {
         // Truncate the keys, because a rejected request may have keys that are longer than the
         // store allows.

@@ -19,7 +19,8 @@ use crate::types::UserId;
 
 /// The maximum number of rows in a table.
 const MAX_ROWS: usize = 1024;
-/// When a table of `mokv top` is full, it keeps this many of the highest rows for each metric (calls, bytes, time and errors), and drops the others.
+/// When a table of `mokv top` is full, it keeps this many of the highest rows for each metric
+/// (calls, bytes, time and errors), and drops the others.
 const KEPT_ROWS: usize = 64;
 /// When choosing a row's example call, this many bytes weigh as much as one call.
 const CALL_BYTES: f64 = 1024.0;
@@ -31,7 +32,8 @@ const MIN_AMOUNT: f64 = 0.05;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(in crate::service) struct CallLoad(pub(in crate::service) [f64; 4]);
 
-/// The client, user, method and key of one call. `mokv top` shows such a call with each of its rows, as an example of what causes that load.
+/// The client, user, method and key of one call. `mokv top` shows such a call with each of its
+/// rows, as an example of what causes that load.
 #[derive(Clone, Copy)]
 pub(in crate::service) struct CallSample<'a> {
     pub(in crate::service) identity: &'a Arc<ClientIdentity>,
@@ -125,7 +127,9 @@ impl LoadRow {
         CallSample { identity, user: *user, method: *method, key, range_end }
     }
 
-    /// Adds a call's load to this row of `mokv top`. The row also shows one example call, which should stand for most of its load. So `sample` replaces that example once calls unlike the example outweigh those like it (a Boyer-Moore majority vote).
+    /// Adds a call's load to this row of `mokv top`. The row also shows one example call, which
+    /// should stand for most of its load. So `sample` replaces that example once calls unlike the
+    /// example outweigh those like it (a Boyer-Moore majority vote).
     fn add(&mut self, load: CallLoad, sample: CallSample<'_>) {
         self.load.add(load);
         let is_alike = Arc::ptr_eq(&self.identity, sample.identity)

@@ -33,24 +33,31 @@ use crate::service::response::GetResponses;
 use crate::store::{PREFETCH_KEYS, ReadableKeys, Version, check_range};
 use crate::types::MAX_KEY_BYTES;
 
-/// Single-key reads that a worker thread received in one iteration of its event loop, with the same credential and options. They are sent to the store's thread together, and share one authentication and one read index.
+/// Single-key reads that a worker thread received in one iteration of its event loop, with the same
+/// credential and options. They are sent to the store's thread together, and share one
+/// authentication and one read index.
 #[derive(Debug)]
 pub struct GetBatch {
     pub(in crate::service) first: BatchedGet,
-    /// The gets after the first, grouped by the index of the thread that looks up their keys. Keys are divided among the threads by hash.
+    /// The gets after the first, grouped by the index of the thread that looks up their keys. Keys
+    /// are divided among the threads by hash.
     pub(in crate::service) rest: Vec<(usize, Vec<BatchedGet>)>,
-    /// The longest time that one of the gets took from the arrival of its headers until its request was read. It counts toward the threshold for logging slow calls.
+    /// The longest time that one of the gets took from the arrival of its headers until its request
+    /// was read. It counts toward the threshold for logging slow calls.
     pub(in crate::service) request_ms: u32,
 }
 
-/// Single-key reads whose caller is authenticated and whose read index, if they need one, is reached. They are sent together to the one thread that keeps a copy of their keys. There is at least one.
+/// Single-key reads whose caller is authenticated and whose read index, if they need one, is
+/// reached. They are sent together to the one thread that keeps a copy of their keys. There is at
+/// least one.
 #[derive(Debug)]
 pub struct ShardGets {
     pub(in crate::service) gets: Vec<BatchedGet>,
     /// The response header. It describes the state of the store in which the keys are looked up.
     /// The executor that looks them up receives all changes up to that state first.
     pub(in crate::service) header: ResponseHeader,
-    /// The key ranges that the caller may read, at the revision in `header`. The thread that looks up the keys has no users or roles, so it checks each key against these.
+    /// The key ranges that the caller may read, at the revision in `header`. The thread that looks
+    /// up the keys has no users or roles, so it checks each key against these.
     pub(in crate::service) readable: ReadableKeys,
     /// The time at which the batch reached the service. Deadlines count from it.
     pub(in crate::service) opened_ms: u64,
@@ -77,7 +84,8 @@ enum KeyLookup {
 }
 
 impl BatchedGet {
-    /// Wraps a new call if it is a valid read of the current version of one key, which can share a read index with others. Otherwise gives the request back as `Err`.
+    /// Wraps a new call if it is a valid read of the current version of one key, which can share a
+    /// read index with others. Otherwise gives the request back as `Err`.
     pub(super) fn new(
         id: CallId,
         envelope: Arc<CallEnvelope>,
@@ -126,7 +134,8 @@ impl GetBatch {
         GetBatch { request_ms: first.envelope.head.request_ms, first, rest: Vec::new() }
     }
 
-    /// Returns whether `get` may join this batch. Only the first get is authenticated and waits for a read index, so all must have the same credential and options.
+    /// Returns whether `get` may join this batch. Only the first get is authenticated and waits for
+    /// a read index, so all must have the same credential and options.
     pub(super) fn accepts(&self, get: &BatchedGet) -> bool {
         self.first.batch_key() == get.batch_key()
     }
@@ -143,12 +152,14 @@ impl GetBatch {
 }
 
 impl ShardGets {
-    /// Returns the index of the thread that has the client connections of these gets, and so must receive their results.
+    /// Returns the index of the thread that has the client connections of these gets, and so must
+    /// receive their results.
     pub(in crate::service) fn origin(&self) -> usize {
         self.gets[0].id.executor.into()
     }
 
-    /// Looks up the key of each get with `find`, and stores the result in the get. Skips the keys that the caller may not read. `prefetch` loads the next few keys into the CPU cache.
+    /// Looks up the key of each get with `find`, and stores the result in the get. Skips the keys
+    /// that the caller may not read. `prefetch` loads the next few keys into the CPU cache.
     pub(in crate::service) fn look_up<'a>(
         &mut self,
         prefetch: impl Fn(&[BatchedGet]),

@@ -11,7 +11,9 @@ use foldhash::quality::FixedState;
 
 use crate::service::call_id::SERVICE_EXECUTOR;
 
-/// With at least this many executors (threads), the first one, which has the store, handles no client connections and no share of the single-key reads. That leaves it free to order and apply writes. With fewer executors, such a dedicated thread would be underused.
+/// With at least this many executors (threads), the first one, which has the store, handles no
+/// client connections and no share of the single-key reads. That leaves it free to order and apply
+/// writes. With fewer executors, such a dedicated thread would be underused.
 const DEDICATED_FROM: usize = 4;
 
 /// The roles of a server's executors.
@@ -28,7 +30,8 @@ impl ExecutorLayout {
         SERVICE_EXECUTOR + 1..self.executors
     }
 
-    /// Returns the indexes of the threads that handle client connections and look up single-key reads. With enough threads, the first is left out, so that it is free to apply writes.
+    /// Returns the indexes of the threads that handle client connections and look up single-key
+    /// reads. With enough threads, the first is left out, so that it is free to apply writes.
     #[must_use]
     pub fn serving(self) -> Range<usize> {
         if self.executors < DEDICATED_FROM { 0..self.executors } else { self.workers() }

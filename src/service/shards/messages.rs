@@ -27,7 +27,8 @@ pub enum ExecutorMessage {
     Input(CallId, CallInput),
     /// Passes an output of the service to the executor that has the call's connection.
     Output(CallId, CallOutput),
-    /// Asks the service, on the store's thread, to authenticate a batch of single-key reads, wait for one read index if they need it, and have their keys looked up.
+    /// Asks the service, on the store's thread, to authenticate a batch of single-key reads, wait
+    /// for one read index if they need it, and have their keys looked up.
     Gets(GetBatch),
     /// Asks the executor that has a copy of the keys to look up these gets, which have passed the
     /// service's checks.
@@ -39,11 +40,14 @@ pub enum ExecutorMessage {
     Reopen(ShardGets),
     /// Asks the service to admit and propose a group of writes.
     Writes(Box<WriteGroup>),
-    /// Returns the results of small writes that were proposed together to the thread that has their connections, which builds the responses.
+    /// Returns the results of small writes that were proposed together to the thread that has their
+    /// connections, which builds the responses.
     Written(WriteResults),
-    /// Passes new versions to the thread that keeps a copy of these keys to serve single-key reads. A large revision is split over several messages, so the last revision may be incomplete.
+    /// Passes new versions to the thread that keeps a copy of these keys to serve single-key reads.
+    /// A large revision is split over several messages, so the last revision may be incomplete.
     Changes(Vec<Version>),
-    /// Tells the receiving thread to drop its copy of the keys, because the store has dropped all its keys, for example to load a snapshot.
+    /// Tells the receiving thread to drop its copy of the keys, because the store has dropped all
+    /// its keys, for example to load a snapshot.
     Clear,
     /// Reports to the service that a worker has processed more changes and gets, so that the
     /// service can tell whether that worker is behind.
@@ -53,9 +57,11 @@ pub enum ExecutorMessage {
         /// The number of changes and gets processed since the previous report.
         keys: usize,
     },
-    /// Hands a watch stream to the thread that has its connection. That thread builds the stream's responses from now on, which saves the store's thread that work.
+    /// Hands a watch stream to the thread that has its connection. That thread builds the stream's
+    /// responses from now on, which saves the store's thread that work.
     Lend(CallId, OffloadedWatchers),
-    /// Forwards the store's next events to a thread that has taken over watch streams. That thread matches them against its watches.
+    /// Forwards the store's next events to a thread that has taken over watch streams. That thread
+    /// matches them against its watches.
     Events(Arc<RelayBatch>),
     /// Asks a worker to return an offloaded watch stream, unless it has already done so.
     Recall(CallId),

@@ -32,45 +32,63 @@ use crate::service::watchers::{WatcherRegistry, WatcherSlot};
 use crate::store::{StoreEvent, StoreEvents};
 use crate::types::Revision;
 
-/// A worker thread that has taken over watch streams is woken for all events of the store. So it hands the streams back after this many consecutive messages of events that none of them wants. The threshold rises by one for each stream, because handing one back costs about as much as receiving such a message.
+/// A worker thread that has taken over watch streams is woken for all events of the store. So it
+/// hands the streams back after this many consecutive messages of events that none of them wants.
+/// The threshold rises by one for each stream, because handing one back costs about as much as
+/// receiving such a message.
 const QUIET_BATCHES: usize = 8;
 
-/// To absorb a burst of writes, the unsent events of one watch stream may take the worker thread's memory budget (`shard_bytes`) divided by this number, or [`ClientLimits::max_relayed_bytes`] if that is larger. Beyond that, the stream is handed back to the store's thread.
+/// To absorb a burst of writes, the unsent events of one watch stream may take the worker thread's
+/// memory budget (`shard_bytes`) divided by this number, or [`ClientLimits::max_relayed_bytes`] if
+/// that is larger. Beyond that, the stream is handed back to the store's thread.
 const BURST_DIVISOR: usize = 4;
-/// Once the unsent events of all watch streams exceed the worker thread's memory budget (`shard_bytes`) divided by this number, streams with more than [`ClientLimits::max_relayed_bytes`] of them are handed back to the store's thread. That leaves memory for the other streams.
+/// Once the unsent events of all watch streams exceed the worker thread's memory budget
+/// (`shard_bytes`) divided by this number, streams with more than
+/// [`ClientLimits::max_relayed_bytes`] of them are handed back to the store's thread. That leaves
+/// memory for the other streams.
 const CROWDED_DIVISOR: usize = 2;
 
 /// The watch streams that are offloaded to one worker, with their queued events.
 pub(super) struct EventRelay {
-    /// The watches of all streams that this thread has taken over. The registry is used only to find the watches that match an event. Its mechanism for waking calls is unused, because events go directly into the queues in `streams`.
+    /// The watches of all streams that this thread has taken over. The registry is used only to
+    /// find the watches that match an event. Its mechanism for waking calls is unused, because
+    /// events go directly into the queues in `streams`.
     watchers: WatcherRegistry<CallId>,
     streams: BTreeMap<CallId, RelayQueue>,
-    /// The response header that came with the latest events from the store's thread. Its revision is the last one that this thread has received.
+    /// The response header that came with the latest events from the store's thread. Its revision
+    /// is the last one that this thread has received.
     header: ResponseHeader,
     /// The total size of the events in all queues.
     pub(super) queued_bytes: usize,
     /// The oldest revision that any stream still needs, as last reported to the service.
     reported: Revision,
-    /// The number of consecutive messages of store events that no watch on this thread wanted. Adding a stream resets it. Once it is high, the streams are handed back, so that writes stop waking this thread.
+    /// The number of consecutive messages of store events that no watch on this thread wanted.
+    /// Adding a stream resets it. Once it is high, the streams are handed back, so that writes stop
+    /// waking this thread.
     quiet_batches: usize,
 }
 
-/// The events that wait to be sent on one watch stream that this worker thread has taken over, until its client has read the previous response.
+/// The events that wait to be sent on one watch stream that this worker thread has taken over,
+/// until its client has read the previous response.
 #[derive(Default)]
 struct RelayQueue {
     slots: Vec<WatcherSlot>,
     /// The unsent events with their watchers, in revision order.
     events: VecDeque<(WatcherSlot, StoreEvent)>,
     len_bytes: usize,
-    /// The size of the queued events of the newest revision. A revision is never split across responses, so this tells `is_too_long` how large a response may get.
+    /// The size of the queued events of the newest revision. A revision is never split across
+    /// responses, so this tells `is_too_long` how large a response may get.
     revision_bytes: usize,
-    /// True once the queue has exceeded a memory limit and drops further events. Its newest revision may then be incomplete, so nothing more is sent from it, and the stream is handed back to the store's thread.
+    /// True once the queue has exceeded a memory limit and drops further events. Its newest
+    /// revision may then be incomplete, so nothing more is sent from it, and the stream is handed
+    /// back to the store's thread.
     is_full: bool,
     sent_bytes: usize,
 }
 
 impl RelayQueue {
-    /// Queues an event for the watch `slot`, and returns the bytes that it counts against this thread's memory budget.
+    /// Queues an event for the watch `slot`, and returns the bytes that it counts against this
+    /// thread's memory budget.
     fn push(&mut self, slot: WatcherSlot, event: StoreEvent) -> usize {
         let last = self.events.back().map(|(_, last)| last.version.revision());
         if last != Some(event.version.revision()) {
@@ -84,9 +102,13 @@ impl RelayQueue {
         bytes
     }
 
-    /// Returns whether this watch stream has more unsent events than one stream may queue. It is then handed back to the store's thread, which reads the events from the store instead.
+    /// Returns whether this watch stream has more unsent events than one stream may queue. It is
+    /// then handed back to the store's thread, which reads the events from the store instead.
     fn is_too_long(&self, limits: &ClientLimits) -> bool {
-        // A response must end with a whole revision, so it can exceed `chunk_bytes` by one revision. A response above `max_relayed_bytes` may have to be split into etcd's watch fragments, which this thread cannot do. If the newest revision is that large, allow no extra room for bursts, so that the stream is handed back to the store's thread.
+        // A response must end with a whole revision, so it can exceed `chunk_bytes` by one
+        // revision. A response above `max_relayed_bytes` may have to be split into etcd's watch
+        // fragments, which this thread cannot do. If the newest revision is that large, allow no
+        // extra room for bursts, so that the stream is handed back to the store's thread.
         let may_need_fragments =
             limits.chunk_bytes + self.revision_bytes > limits.max_relayed_bytes();
         let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_DIVISOR };
@@ -121,7 +143,9 @@ impl EventRelay {
         self.streams.is_empty()
     }
 
-    /// Chooses a watch stream that this worker thread should hand back to the store's thread. If no stream has had an event for long, that is any stream, so that writes stop waking this thread. If memory is short, it is the one with the most unsent events.
+    /// Chooses a watch stream that this worker thread should hand back to the store's thread. If no
+    /// stream has had an event for long, that is any stream, so that writes stop waking this
+    /// thread. If memory is short, it is the one with the most unsent events.
     pub(super) fn next_to_return(&self, limits: &ClientLimits) -> Option<CallId> {
         if self.quiet_batches >= QUIET_BATCHES + self.streams.len() {
             return self.streams.keys().next().copied();
@@ -149,9 +173,11 @@ impl EventRelay {
         self.quiet_batches = 0;
     }
 
-    /// Adds each event of `batch` to the queues of the watch streams that want it. Marks a queue as full if it exceeds its own limit, or if all queues together exceed `free_bytes`.
+    /// Adds each event of `batch` to the queues of the watch streams that want it. Marks a queue as
+    /// full if it exceeds its own limit, or if all queues together exceed `free_bytes`.
     ///
-    /// Returns the streams that the caller must act on: those whose queues were empty and now have something to send, and the full ones, which must be handed back to the store's thread.
+    /// Returns the streams that the caller must act on: those whose queues were empty and now have
+    /// something to send, and the full ones, which must be handed back to the store's thread.
     pub(super) fn enqueue(
         &mut self,
         batch: &RelayBatch,
@@ -205,7 +231,9 @@ impl EventRelay {
         self.queued_bytes -= bytes;
         self.watchers.sent_events += taken.len() as u64;
 
-        // A header's revision tells the client how far its watch has got. So if later events stay queued, it must be the last revision in this response. If none stay, free the queue's buffer.
+        // A header's revision tells the client how far its watch has got. So if later events stay
+        // queued, it must be the last revision in this response. If none stay, free the queue's
+        // buffer.
         let mut header = self.header;
         match queue.events.is_empty() {
             true => queue.events = VecDeque::new(),
@@ -228,7 +256,8 @@ impl EventRelay {
         Some((bytes, CallOutput::More(Response::Watch(ResponseBatch(chunks)))))
     }
 
-    /// Stops serving the watch stream `id` on this worker thread, and drops its queued events. Returns how far each watch has got, so that the store's thread can continue from there.
+    /// Stops serving the watch stream `id` on this worker thread, and drops its queued events.
+    /// Returns how far each watch has got, so that the store's thread can continue from there.
     pub(super) fn return_stream(
         &mut self,
         id: CallId,
@@ -248,7 +277,9 @@ impl EventRelay {
         Some(ReturnedStream { watchers, awaits_credit, sent_bytes: queue.sent_bytes })
     }
 
-    /// Returns the oldest revision that this thread's watch streams have not sent, which the store should keep, and the number of events sent since the last report. Returns `None` if neither is new.
+    /// Returns the oldest revision that this thread's watch streams have not sent, which the store
+    /// should keep, and the number of events sent since the last report. Returns `None` if neither
+    /// is new.
     pub(super) fn report(&mut self, executor: u16) -> Option<RelayReport> {
         let needed = self.streams.values().map(|queue| self.first_unsent(queue)).min();
         let needed = needed.unwrap_or(self.reported);
@@ -258,7 +289,8 @@ impl EventRelay {
         has_progress.then_some(RelayReport { executor, needed, sent_events })
     }
 
-    /// Returns the first revision whose events a watch stream has not sent: that of its oldest queued event, or else the one after the last that this thread has received.
+    /// Returns the first revision whose events a watch stream has not sent: that of its oldest
+    /// queued event, or else the one after the last that this thread has received.
     fn first_unsent(&self, queue: &RelayQueue) -> Revision {
         let next = Revision(self.header.revision.cast_unsigned()).next();
         queue.events.front().map_or(next, |(_, event)| event.version.revision())

@@ -34,7 +34,9 @@ use crate::store::{KeyTable, PREFETCH_KEYS, StoreGarbage, Version};
 /// writes. It is small because each new request is compared with all of them.
 const MAX_OPEN_BATCHES: usize = 8;
 
-/// The state machine of a worker thread, which takes work off the store's thread. It serves single-key reads from a copy of some keys, collects its connections' gets and small writes to send them in bulk, and sends the events of watch streams that were handed to it.
+/// The state machine of a worker thread, which takes work off the store's thread. It serves
+/// single-key reads from a copy of some keys, collects its connections' gets and small writes to
+/// send them in bulk, and sends the events of watch streams that were handed to it.
 pub struct WorkerShard {
     executor: usize,
     layout: ExecutorLayout,
@@ -42,11 +44,15 @@ pub struct WorkerShard {
     /// The current version of each key in this shard. The versions share their memory with the
     /// store.
     pub keys: KeyTable<Version>,
-    /// The number of key changes and gets that this thread has processed since it last sent [`ExecutorMessage::Processed`]. The store's thread uses those reports to stop sending gets to a thread that is behind.
+    /// The number of key changes and gets that this thread has processed since it last sent
+    /// [`ExecutorMessage::Processed`]. The store's thread uses those reports to stop sending gets
+    /// to a thread that is behind.
     unreported_keys: usize,
     /// The batches of gets that were collected since the last flush.
     open_batches: Vec<GetBatch>,
-    /// The small writes that this thread has collected since the last `flush`, in groups that are each authorized and proposed together. A client address has at most one group here, so that its writes keep their order.
+    /// The small writes that this thread has collected since the last `flush`, in groups that are
+    /// each authorized and proposed together. A client address has at most one group here, so that
+    /// its writes keep their order.
     groups: Vec<OpenGroup>,
     relay: EventRelay,
     /// The responses that this worker has produced and that their clients have not taken yet.
@@ -58,11 +64,14 @@ pub struct WorkerShard {
 /// A response that counts against the worker's memory budget until its client has taken it.
 struct UnreadResponse {
     bytes: usize,
-    /// True if this is the final response of its call, as for a get. The store's thread has no state for such a call, so this thread must end the call once the client has read the response.
+    /// True if this is the final response of its call, as for a get. The store's thread has no
+    /// state for such a call, so this thread must end the call once the client has read the
+    /// response.
     is_last: bool,
 }
 
-/// An output of the `WorkerShard` state machine, which does no I/O itself. The server or the simulator executes it.
+/// An output of the `WorkerShard` state machine, which does no I/O itself. The server or the
+/// simulator executes it.
 #[derive(Debug)]
 pub enum ShardAction {
     /// Pass this to the transport of the call.
@@ -74,7 +83,8 @@ pub enum ShardAction {
 }
 
 impl WorkerShard {
-    /// Creates the state machine of the worker thread `executor`. Its copy of the keys starts empty, and is filled by messages from the store's thread.
+    /// Creates the state machine of the worker thread `executor`. Its copy of the keys starts
+    /// empty, and is filled by messages from the store's thread.
     #[must_use]
     pub fn new(
         executor: usize,
@@ -116,7 +126,10 @@ impl WorkerShard {
                 self.forward_to_service(id, input);
             }
             CallInput::Credit => {
-                // `Credit` means that the client has read a response, so the stream may send the next. If this thread sent that response and still serves the watch stream, send its next events. Otherwise the store's thread runs the stream, and needs the signal.
+                // `Credit` means that the client has read a response, so the stream may send the
+                // next. If this thread sent that response and still serves the watch stream, send
+                // its next events. Otherwise the store's thread runs the stream, and needs the
+                // signal.
                 let was_own_response = self.release_response(id);
                 if was_own_response && self.relay.contains(id) {
                     self.relay_to(id);
@@ -267,7 +280,9 @@ impl WorkerShard {
         self.send(group.origin(), ExecutorMessage::Found(group));
     }
 
-    /// Counts the key changes and gets that this thread has processed, and reports them once there are enough to justify a message. The store's thread uses the count to stop sending gets to a thread that is behind.
+    /// Counts the key changes and gets that this thread has processed, and reports them once there
+    /// are enough to justify a message. The store's thread uses the count to stop sending gets to a
+    /// thread that is behind.
     fn count_processed(&mut self, keys: usize) {
         self.unreported_keys += keys;
         if self.unreported_keys >= self.limits.keys_per_slice {
@@ -276,7 +291,9 @@ impl WorkerShard {
         }
     }
 
-    /// Responds to single-key reads from this thread's connections, whose keys have been looked up. If the caller may not read a key, or this thread lacks the memory for a value, sends that get to the store's thread, which can report the denial or wait for memory.
+    /// Responds to single-key reads from this thread's connections, whose keys have been looked up.
+    /// If the caller may not read a key, or this thread lacks the memory for a value, sends that
+    /// get to the store's thread, which can report the denial or wait for memory.
     fn respond_to_gets(&mut self, mut group: ShardGets) {
         for mut get in std::mem::take(&mut group.gets) {
             let result = get.take_result(group.header);
@@ -297,7 +314,9 @@ impl WorkerShard {
         }
     }
 
-    /// Queues new events of the store for the watch streams that this thread has taken over, and sends them to the clients that have read their previous response. Hands streams back to the store's thread if they have too many unsent events, or if none has had an event for long.
+    /// Queues new events of the store for the watch streams that this thread has taken over, and
+    /// sends them to the clients that have read their previous response. Hands streams back to the
+    /// store's thread if they have too many unsent events, or if none has had an event for long.
     fn relay_all(&mut self, batch: &RelayBatch) {
         for id in self.relay.enqueue(batch, self.free_bytes(), &self.limits) {
             if self.relay.is_full(id) {

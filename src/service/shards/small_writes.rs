@@ -24,7 +24,9 @@ pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
     }
 }
 
-/// Builds the response to a put, delete or transaction from the effect of applying it. The connection's thread does this for small writes that were proposed together, without running their handlers.
+/// Builds the response to a put, delete or transaction from the effect of applying it. The
+/// connection's thread does this for small writes that were proposed together, without running
+/// their handlers.
 pub(super) fn response(
     request: &Request,
     header: ResponseHeader,

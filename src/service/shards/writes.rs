@@ -45,43 +45,52 @@ use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
 /// iteration.
 const MAX_GROUP_BYTES: usize = 128 << 10;
 
-/// A validated small write whose log command can be built from the request alone. So the connection's thread encodes it, and the store's thread need not run a handler.
+/// A validated small write whose log command can be built from the request alone. So the
+/// connection's thread encodes it, and the store's thread need not run a handler.
 #[derive(Debug)]
 pub(in crate::service) struct SmallWrite {
     pub(in crate::service) id: CallId,
     pub(in crate::service) envelope: Arc<CallEnvelope>,
     /// The size of the write's command, not counting the user that the service adds.
     pub(in crate::service) len_bytes: usize,
-    /// True if the request is a transaction. This flag saves the store's thread from dereferencing the other requests, which would be a cache miss because another core has written them.
+    /// True if the request is a transaction. This flag saves the store's thread from dereferencing
+    /// the other requests, which would be a cache miss because another core has written them.
     is_txn: bool,
 }
 
-/// A small write that can be sent to the store's thread together with others of its client, and the log command that executes it.
+/// A small write that can be sent to the store's thread together with others of its client, and the
+/// log command that executes it.
 pub(super) struct GroupableWrite {
     write: SmallWrite,
     command: CallWrite,
     lane: WriteLane,
 }
 
-/// The small writes of one client that this thread is collecting, to send them to the store's thread in one message. There is at least one.
+/// The small writes of one client that this thread is collecting, to send them to the store's
+/// thread in one message. There is at least one.
 pub(super) struct OpenGroup {
     candidates: Vec<GroupableWrite>,
     len_bytes: usize,
 }
 
-/// Two or more small writes of one kind, client and credential that a worker thread received in one iteration of its event loop. The store's thread authenticates their caller once, and proposes them together.
+/// Two or more small writes of one kind, client and credential that a worker thread received in one
+/// iteration of its event loop. The store's thread authenticates their caller once, and proposes
+/// them together.
 #[derive(Debug)]
 pub struct WriteGroup {
     pub(in crate::service) lane: WriteLane,
     /// The writes that the service has not yet passed to the replica.
     pub(in crate::service) writes: VecDeque<SmallWrite>,
-    /// The log commands of all writes, encoded back to back. They lack the id of the user, because only the store's thread authenticates the caller. It adds the id when it proposes them.
+    /// The log commands of all writes, encoded back to back. They lack the id of the user, because
+    /// only the store's thread authenticates the caller. It adds the id when it proposes them.
     commands: EntryBuilder,
     /// The size of the leading commands that the service has already passed to the replica.
     taken_bytes: usize,
     /// The shortest timeout among the writes.
     pub(in crate::service) timeout_ms: Option<u64>,
-    /// The longest time that one of the writes took from the arrival of its headers until its request was read. It counts as waiting time when predicting whether the writes will miss their deadline.
+    /// The longest time that one of the writes took from the arrival of its headers until its
+    /// request was read. It counts as waiting time when predicting whether the writes will miss
+    /// their deadline.
     pub(in crate::service) request_ms: u32,
 }
 
@@ -113,7 +122,8 @@ impl SmallWrite {
 }
 
 impl GroupableWrite {
-    /// Wraps a new call if it is a small, valid write of single keys, which can be proposed together with others without running a handler. Otherwise gives the request back as `Err`.
+    /// Wraps a new call if it is a small, valid write of single keys, which can be proposed
+    /// together with others without running a handler. Otherwise gives the request back as `Err`.
     pub(super) fn new(
         id: CallId,
         envelope: Arc<CallEnvelope>,
@@ -141,7 +151,9 @@ impl GroupableWrite {
         self.write.envelope.head.client
     }
 
-    /// Returns the write's kind, client address, options and credential. Writes can share a group only if these are equal, because a group is authenticated once and waits as one entry in the queue for its kind of write.
+    /// Returns the write's kind, client address, options and credential. Writes can share a group
+    /// only if these are equal, because a group is authenticated once and waits as one entry in the
+    /// queue for its kind of write.
     fn group_key(&self) -> (WriteLane, IpAddr, impl PartialEq, &CallerCredential) {
         let head = &self.write.envelope.head;
         (self.lane, head.client, (head.access, head.requires_leader), &head.credential)
@@ -157,7 +169,8 @@ impl OpenGroup {
         self.candidates[0].client()
     }
 
-    /// Returns whether `candidate` may join this group. A group is authenticated and queued as a whole, so its writes must have the same kind, client address, options and credential.
+    /// Returns whether `candidate` may join this group. A group is authenticated and queued as a
+    /// whole, so its writes must have the same kind, client address, options and credential.
     pub(super) fn accepts(&self, candidate: &GroupableWrite) -> bool {
         self.candidates[0].group_key() == candidate.group_key()
     }
@@ -211,7 +224,8 @@ impl WriteGroup {
         self.commands.body().len()
     }
 
-    /// Returns the next `len_bytes` of the group's encoded log commands, to be proposed, and advances past them. A group may be proposed in several parts.
+    /// Returns the next `len_bytes` of the group's encoded log commands, to be proposed, and
+    /// advances past them. A group may be proposed in several parts.
     pub(in crate::service) fn take_commands(&mut self, len_bytes: usize) -> &[u8] {
         let start = self.taken_bytes;
         self.taken_bytes += len_bytes;

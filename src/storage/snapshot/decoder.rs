@@ -138,7 +138,8 @@ pub fn read_intact_parts(
     let end = disk.len_bytes(file).ok()?;
 
     while offset < end {
-        // The length of a corrupt frame cannot be trusted. Every frame starts at a multiple of 4 KiB, so advance by that much unless the frame here is intact.
+        // The length of a corrupt frame cannot be trusted. Every frame starts at a multiple of 4
+        // KiB, so advance by that much unless the frame here is intact.
         let mut step_bytes = BLOCK_BYTES;
         let prefix = read_or_zeros(disk, file, offset, BLOCK_BYTES);
         if let Some((crc, len_bytes)) = decoder.frames.resume(&prefix, prev_crc) {

@@ -24,7 +24,8 @@ use crate::types::{
 pub struct SnapshotEncoder {
     version: u32,
     frames: SnapshotFrameWriter,
-    /// The encoded first frame of the file, with the snapshot's metadata. It is prepended to the first bytes that the encoder returns, and is `None` afterwards.
+    /// The encoded first frame of the file, with the snapshot's metadata. It is prepended to the
+    /// first bytes that the encoder returns, and is `None` afterwards.
     header: Option<Bytes>,
     /// The frame to which items are currently being added.
     frame: BytesMut,
@@ -80,7 +81,8 @@ impl SnapshotEncoder {
         }
     }
 
-    /// Adds a key version to the snapshot. Versions are buffered, and about every 256 KiB the next bytes of the file are returned for the caller to write.
+    /// Adds a key version to the snapshot. Versions are buffered, and about every 256 KiB the next
+    /// bytes of the file are returned for the caller to write.
     #[must_use]
     pub fn push(&mut self, item: &KeyValue) -> Option<Bytes> {
         let KeyValue { key, value, mod_revision, .. } = item;
@@ -124,7 +126,8 @@ impl SnapshotEncoder {
         Some(self.with_header(frame))
     }
 
-    /// Adds users and roles to the snapshot. Returns the next bytes of the file, for the caller to write.
+    /// Adds users and roles to the snapshot. Returns the next bytes of the file, for the caller to
+    /// write.
     #[must_use]
     pub fn push_auth(&mut self, part: &AuthSnapshotPart) -> Bytes {
         self.item_count += 1;
@@ -152,7 +155,8 @@ impl SnapshotEncoder {
         Some(self.write_after_items(FrameKind::Section, 1, &part.to_bytes()))
     }
 
-    /// Copies a frame of another snapshot into this one, with a new frame number and checksum. Returns the next bytes of the file, for the caller to write.
+    /// Copies a frame of another snapshot into this one, with a new frame number and checksum.
+    /// Returns the next bytes of the file, for the caller to write.
     pub(super) fn push_frame(&mut self, frame: &SnapshotFrame) -> Bytes {
         let frame = self.frames.write(frame.kind, frame.count, &frame.payload);
         self.with_header(frame)
@@ -184,7 +188,8 @@ impl SnapshotEncoder {
         )
     }
 
-    /// Returns the bytes to write for `frame`. The first call prepends the snapshot's header, which must begin the file.
+    /// Returns the bytes to write for `frame`. The first call prepends the snapshot's header, which
+    /// must begin the file.
     fn with_header(&mut self, frame: Bytes) -> Bytes {
         match self.header.take() {
             Some(header) => [header, frame].concat().into(),

@@ -32,7 +32,8 @@ use super::segment::SegmentId;
 use crate::storage::op::BLOCK_BYTES;
 use crate::types::{Entry, Index, MAX_ENTRY_BYTES, NodeId};
 
-/// The size of the header that precedes each block, a batch of log entries that is written together.
+/// The size of the header that precedes each block, a batch of log entries that is written
+/// together.
 pub(super) const HEADER_BYTES: usize = 32;
 
 /// The alignment of blocks within a segment. Recovery searches for blocks only at multiples of it.
@@ -68,7 +69,9 @@ pub(super) struct BlockHeader {
     pub(super) header_bytes: usize,
     /// The size of the records after the header.
     pub(super) length_bytes: u32,
-    /// A checksum over the first eight bytes of each encoded entry in the block, which hold that entry's own checksum and length. It detects valid entries that an earlier write has left behind this header.
+    /// A checksum over the first eight bytes of each encoded entry in the block, which hold that
+    /// entry's own checksum and length. It detects valid entries that an earlier write has left
+    /// behind this header.
     pub(super) tags: u32,
     /// [`KIND_ENTRIES`] or [`KIND_RESTART`].
     pub(super) kind: u32,

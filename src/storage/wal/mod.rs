@@ -97,7 +97,9 @@ const _: () = assert!(block::HEADER_BYTES + ALIGN_BYTES <= LOG_HEADER_BYTES);
 #[derive(Debug)]
 pub(super) struct WriteAheadLog {
     node: NodeId,
-    /// The header of the segment file that is being appended to. The next segment copies its version, but gets at least [`PACKED_VERSION`], because layout version 1 is only read and never written.
+    /// The header of the segment file that is being appended to. The next segment copies its
+    /// version, but gets at least [`PACKED_VERSION`], because layout version 1 is only read and
+    /// never written.
     header: SegmentHeader,
     /// The length of new segments.
     segment_bytes: u64,
@@ -135,7 +137,8 @@ struct LogSegment {
 pub(super) struct LastBlock {
     pub(super) sequence: u64,
     pub(super) segment: SegmentId,
-    /// The index of the log's last entry as of this block. Recovery reports it if the log turns out to end earlier.
+    /// The index of the log's last entry as of this block. Recovery reports it if the log turns out
+    /// to end earlier.
     pub(super) index: Index,
 }
 
@@ -223,7 +226,9 @@ impl WriteAheadLog {
         self.segments.len()
     }
 
-    /// Returns the store format (the version of the replicated data) that a release must support to read this log. Returns `None` if the log has never contained an upgrade beyond format 3, because segment headers do not distinguish the formats up to 3.
+    /// Returns the store format (the version of the replicated data) that a release must support to
+    /// read this log. Returns `None` if the log has never contained an upgrade beyond format 3,
+    /// because segment headers do not distinguish the formats up to 3.
     pub(super) fn format(&self) -> Option<StoreFormat> {
         self.header.format()
     }
@@ -341,7 +346,9 @@ impl WriteAheadLog {
         fitting_count
     }
 
-    /// Returns the total [size](Entry::log_bytes) of entries that can be appended without creating a file, and thus even on a full disk, whatever the entries' individual sizes. It counts at most one preallocated spare file, because the others may be deleted to free disk space.
+    /// Returns the total [size](Entry::log_bytes) of entries that can be appended without creating
+    /// a file, and thus even on a full disk, whatever the entries' individual sizes. It counts at
+    /// most one preallocated spare file, because the others may be deleted to free disk space.
     pub(super) fn allocated_bytes(&self) -> u64 {
         if self.spares.ready.is_empty() {
             self.free_bytes()
@@ -515,7 +522,9 @@ impl WriteAheadLog {
     fn retire(&mut self, count: usize, ops: &mut Vec<DiskOp>) {
         assert!(count < self.segments.len(), "the segment being written is never retired");
         for segment in self.segments.drain(..count) {
-            // Never recycle the file of a corrupt segment for new log data, because its disk sectors may be bad. `corrupt_segment` records only the newest corrupt one, so treat all older segments as corrupt too.
+            // Never recycle the file of a corrupt segment for new log data, because its disk
+            // sectors may be bad. `corrupt_segment` records only the newest corrupt one, so treat
+            // all older segments as corrupt too.
             let is_corrupt = Some(segment.id) <= self.corrupt_segment;
             let reusable = segment.file_bytes == self.segment_bytes && !is_corrupt;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);

@@ -292,7 +292,9 @@ enum BlockValidity {
 enum FollowingData {
     Nothing,
     Block,
-    /// A later segment file exists, so everything in this one was durable. `complete` is true if replay has reached the block number with which that later segment begins, so no block is missing.
+    /// A later segment file exists, so everything in this one was durable. `complete` is true if
+    /// replay has reached the block number with which that later segment begins, so no block is
+    /// missing.
     Segment {
         complete: bool,
     },
@@ -411,11 +413,16 @@ impl WalReader {
         };
         let in_order = block.is_none_or(|block| block.sequence == self.next_sequence);
 
-        // An invalid block is a harmless torn write only if no valid block follows it. Search for one from the invalid block's start, and ignore the length in its header. After a crash, shorter blocks may have overwritten a torn long one. If the drive then lost the first of those writes, the long block's header is back, and acknowledged blocks lie within its length.
+        // An invalid block is a harmless torn write only if no valid block follows it. Search for
+        // one from the invalid block's start, and ignore the length in its header. After a crash,
+        // shorter blocks may have overwritten a torn long one. If the drive then lost the first of
+        // those writes, the long block's header is back, and acknowledged blocks lie within its
+        // length.
         let next_offset = self.position + ALIGN_BYTES as u64;
         let follows = match ends_before {
             Some(sequence) => FollowingData::Segment { complete: sequence == self.next_sequence },
-            // Later blocks matter only for telling a torn block from a corrupt one, so skip the search for them if this block is valid.
+            // Later blocks matter only for telling a torn block from a corrupt one, so skip the
+            // search for them if this block is valid.
             None if is_valid => FollowingData::Nothing,
             None if image.has_block_from(next_offset) => FollowingData::Block,
             None => FollowingData::Nothing,

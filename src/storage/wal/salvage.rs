@@ -90,7 +90,10 @@ impl IntactRun {
         Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
     }
 
-    /// Adds the entries of an intact block to this sequence, where they replace any entries after index `block_base`. A restart block, which states that the log continues after a snapshot, empties the sequence instead. Returns false if entries between the sequence and the block are missing.
+    /// Adds the entries of an intact block to this sequence, where they replace any entries after
+    /// index `block_base`. A restart block, which states that the log continues after a snapshot,
+    /// empties the sequence instead. Returns false if entries between the sequence and the block
+    /// are missing.
     pub(super) fn apply(&mut self, block_base: Index, content: BlockContent) -> bool {
         match content {
             BlockContent::Restart => {

@@ -68,15 +68,21 @@ impl SegmentId {
     }
 }
 
-/// Returns the version to write in a segment's header once the log contains an entry that upgrades the store to `format`.
+/// Returns the version to write in a segment's header once the log contains an entry that upgrades
+/// the store to `format`.
 ///
-/// Each store format beyond [`PACKED_FORMAT`] has its own version, although the segment's layout is the same. A release cannot open a log that contains an upgrade to a format that it does not know, even an uncommitted one. With the version in the header, the server's status can report which releases can still open the log.
+/// Each store format beyond [`PACKED_FORMAT`] has its own version, although the segment's layout is
+/// the same. A release cannot open a log that contains an upgrade to a format that it does not
+/// know, even an uncommitted one. With the version in the header, the server's status can report
+/// which releases can still open the log.
 pub(super) const fn version_for(format: StoreFormat) -> u32 {
     PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
 }
 
 impl SegmentHeader {
-    /// Returns the store format (the version of the replicated data) that a release must support to read this segment. Returns `None` for segment versions up to [`PACKED_VERSION`], which do not identify a format.
+    /// Returns the store format (the version of the replicated data) that a release must support to
+    /// read this segment. Returns `None` for segment versions up to [`PACKED_VERSION`], which do
+    /// not identify a format.
     pub(super) fn format(&self) -> Option<StoreFormat> {
         let formats_beyond = self.version.saturating_sub(PACKED_VERSION) as u8;
         (formats_beyond > 0).then_some(StoreFormat(PACKED_FORMAT.0 + formats_beyond))

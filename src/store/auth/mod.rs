@@ -200,7 +200,9 @@ impl AuthStore {
             auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
         }
 
-        // `version` counts the changes to users and roles, and snapshots omit them all while it is 0. Raise it if the imported etcd database ever changed its access control, even if it has no users, so that the imported state is not lost.
+        // `version` counts the changes to users and roles, and snapshots omit them all while it
+        // is 0. Raise it if the imported etcd database ever changed its access control, even if it
+        // has no users, so that the imported state is not lost.
         auth.header.version += u64::from(revision > 1 || !auth.roles.is_empty());
         auth.header.is_enabled = is_enabled;
         auth.header.revision = revision;
@@ -278,9 +280,14 @@ impl AuthStore {
         (!token_key.is_empty()).then_some((token_key, *token_key_version))
     }
 
-    /// Returns the first auth revision (etcd's counter of changes to users and roles) at which the user is known to have had its current password.
+    /// Returns the first auth revision (etcd's counter of changes to users and roles) at which the
+    /// user is known to have had its current password.
     ///
-    /// It is derived from the user's id, which is the value of the internal change counter `version` when the password was set. Since the key that signs tokens was set, every change has raised both counters by one, so one converts to the other. The result is exact for passwords set after that key. For older passwords it is the revision at which the key was set, and without a key it is the current revision.
+    /// It is derived from the user's id, which is the value of the internal change counter
+    /// `version` when the password was set. Since the key that signs tokens was set, every change
+    /// has raised both counters by one, so one converts to the other. The result is exact for
+    /// passwords set after that key. For older passwords it is the revision at which the key was
+    /// set, and without a key it is the current revision.
     #[must_use]
     pub fn password_revision(&self, user: UserId) -> u64 {
         let since = self.token_key().map_or(self.version(), |(_, since)| since.max(user.0));

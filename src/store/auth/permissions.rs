@@ -204,7 +204,9 @@ impl<'a> UserPermissions<'a> {
         let Some(user) = self.restricted_user else { return Ok(()) };
         let is_allowed = self.auth.with_ranges(user, access, |ranges| {
             match ranges.end_of_range_containing(key) {
-                // The permitted range that contains `key` must reach `range_end`. It has an end here, so it cannot cover a `range_end` of `[0]`, which means "no upper bound". The empty `range_end` of a single key always passes.
+                // The permitted range that contains `key` must reach `range_end`. It has an end
+                // here, so it cannot cover a `range_end` of `[0]`, which means "no upper bound".
+                // The empty `range_end` of a single key always passes.
                 Some(PermittedEnd::Excluded(end)) => range_end != [0] && **end >= *range_end,
                 end => end.is_some(),
             }

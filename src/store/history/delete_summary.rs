@@ -42,21 +42,31 @@ const MAX_KEY_BYTES: usize = 800 << 10;
 #[derive(Debug)]
 pub(in crate::store) struct DeleteSummary {
     max_ranges: usize,
-    /// The first revision whose deletes the summary covers. Nothing is known about earlier deletes, so a watch cannot resume from a compacted revision below this one.
+    /// The first revision whose deletes the summary covers. Nothing is known about earlier deletes,
+    /// so a watch cannot resume from a compacted revision below this one.
     pub(in crate::store) floor: Revision,
     ranges: Vec<DeletedRange>,
     /// The length of the prefix of `ranges` that is sorted and disjoint. The remaining ranges were
     /// added since the last merge.
     sorted_len: usize,
     key_bytes: usize,
-    /// When the summary is full, adjacent key ranges with long common prefixes are joined. This is the shortest such prefix in the last join. If a deleted key shares at least this many bytes with the last range, `add` extends that range at once, because the two would probably be joined later anyway.
+    /// When the summary is full, adjacent key ranges with long common prefixes are joined. This is
+    /// the shortest such prefix in the last join. If a deleted key shares at least this many bytes
+    /// with the last range, `add` extends that range at once, because the two would probably be
+    /// joined later anyway.
     join_prefix_len: usize,
 }
 
 impl Store {
-    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of deletes, the list of key ranges that outlives a compaction, and prevents them from being added later. The names may be secret, so a compaction that a client requests must erase them.
+    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of
+    /// deletes, the list of key ranges that outlives a compaction, and prevents them from being
+    /// added later. The names may be secret, so a compaction that a client requests must erase
+    /// them.
     pub(in crate::store) fn erase_deleted_key_names(&mut self, revision: Revision) {
-        // If no key was deleted at `revision` itself, that revision has no names to erase, so the summary can keep covering it. That lets a watch still resume at `revision`, which matters because etcd's Go client resumes a watch that has had no events at the revision at which it was created.
+        // If no key was deleted at `revision` itself, that revision has no names to erase, so the
+        // summary can keep covering it. That lets a watch still resume at `revision`, which matters
+        // because etcd's Go client resumes a watch that has had no events at the revision at which
+        // it was created.
         let has_no_delete =
             revision == self.first_event() && !self.events_at(revision).any(Version::is_deleted);
         self.delete_summary.raise_floor(if has_no_delete { revision } else { revision.next() });
@@ -64,7 +74,11 @@ impl Store {
 
     /// Returns the first revision whose events are included in a snapshot or a backup.
     ///
-    /// That is normally the compacted revision, because a watch may start there. But a compaction that a client requests must erase the names of deleted keys. After one, the compacted revision is omitted if all of its events are deletes. If it also has puts, it is included whole, because a member that loads the snapshot would take a part of a revision for all of it.
+    /// That is normally the compacted revision, because a watch may start there. But a compaction
+    /// that a client requests must erase the names of deleted keys. After one, the compacted
+    /// revision is omitted if all of its events are deletes. If it also has puts, it is included
+    /// whole, because a member that loads the snapshot would take a part of a revision for all of
+    /// it.
     pub(in crate::store) fn first_snapshot_event(&self) -> Revision {
         let first = self.first_event();
         let is_erased = self.delete_summary.floor > first
@@ -90,7 +104,10 @@ impl DeleteSummary {
         *self = DeleteSummary::new(self.max_ranges, floor);
     }
 
-    /// Forgets the deletes before revision `floor`, to erase the names of the deleted keys. A range of several keys records only its latest revision, so its first or last key may be such a name. All ranges of several keys are therefore dropped too, and the summary then covers only the revisions after theirs.
+    /// Forgets the deletes before revision `floor`, to erase the names of the deleted keys. A range
+    /// of several keys records only its latest revision, so its first or last key may be such a
+    /// name. All ranges of several keys are therefore dropped too, and the summary then covers only
+    /// the revisions after theirs.
     fn raise_floor(&mut self, floor: Revision) {
         if floor <= self.floor {
             return;
@@ -186,7 +203,9 @@ impl DeleteSummary {
         self.merge();
     }
 
-    /// Sorts the ranges of deleted keys, and joins adjacent ones until their number and the size of their keys are at most two thirds of the limits. The free third lets many deletes be added before the next merge.
+    /// Sorts the ranges of deleted keys, and joins adjacent ones until their number and the size of
+    /// their keys are at most two thirds of the limits. The free third lets many deletes be added
+    /// before the next merge.
     fn merge(&mut self) {
         self.ranges.sort_by(|one, other| one.first.cmp(&other.first));
         self.ranges.dedup_by(|next, range| *next.first <= *last_key(range) && join(range, next));
@@ -211,7 +230,9 @@ impl DeleteSummary {
         });
         let gaps = Vec::from_iter(gaps);
 
-        // `gaps` has one element per pair of adjacent ranges, and the pairs with the longest common prefixes sort first. Find the `count`-th pair in that order, and join it and all pairs before it.
+        // `gaps` has one element per pair of adjacent ranges, and the pairs with the longest common
+        // prefixes sort first. Find the `count`-th pair in that order, and join it and all pairs
+        // before it.
         let widest @ (Reverse(prefix_len), _) = *gaps.clone().select_nth_unstable(last).1;
         let mut gaps = gaps.into_iter();
         self.ranges.dedup_by(|next, range| {

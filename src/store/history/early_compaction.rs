@@ -22,7 +22,9 @@ pub struct HistoricalReads {
     /// reads. Both numbers ascend. So for any log index, the first element after it has the oldest
     /// revision that the remaining entries read.
     floors: Vec<(Index, Revision)>,
-    /// The index of the last log entry that reads a range of keys at an explicit revision. Until it is replayed, no delete may be compacted early, because uncompacted deletes count toward such a read's cost limit.
+    /// The index of the last log entry that reads a range of keys at an explicit revision. Until it
+    /// is replayed, no delete may be compacted early, because uncompacted deletes count toward such
+    /// a read's cost limit.
     last_range: Index,
 }
 
@@ -58,14 +60,20 @@ impl HistoricalReads {
 }
 
 impl Store {
-    /// Compacts and frees all but about `bytes` of the history, so that recovery fits into memory. Keeps the history that the log entries after `applied` will read, which `reads` describes. May be called while a snapshot is partly loaded. Returns true if it compacted. Only this member has compacted then, so the caller must later get a compaction into the Raft log.
+    /// Compacts and frees all but about `bytes` of the history, so that recovery fits into memory.
+    /// Keeps the history that the log entries after `applied` will read, which `reads` describes.
+    /// May be called while a snapshot is partly loaded. Returns true if it compacted. Only this
+    /// member has compacted then, so the caller must later get a compaction into the Raft log.
     pub fn drop_history(&mut self, bytes: usize, reads: &HistoricalReads, applied: Index) -> bool {
         let loaded = self.events.back().map_or(self.retention.compacted, Version::revision);
         let floor = reads.floors.get(reads.floors.partition_point(|(index, _)| *index <= applied));
         let mut target = self.compaction_target(bytes).min(loaded.prev());
         target = floor.map_or(target, |(_, revision)| target.min(*revision));
 
-        // A transaction that reads a range at a past revision is rejected if it visits too many keys, including keys deleted since the compacted revision. If one is yet to be replayed, stop before the first delete. Otherwise this member could accept a transaction that the others have rejected.
+        // A transaction that reads a range at a past revision is rejected if it visits too many
+        // keys, including keys deleted since the compacted revision. If one is yet to be replayed,
+        // stop before the first delete. Otherwise this member could accept a transaction that the
+        // others have rejected.
         if reads.last_range > applied {
             let mut dropped = self
                 .events_after(self.retention.compacted)

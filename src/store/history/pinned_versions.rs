@@ -20,36 +20,50 @@ use crate::store::lease::VersionByKey;
 use crate::store::{Store, Version};
 use crate::types::Revision;
 
-/// Holds the compacted versions that the store has freed before a running snapshot or backup could read them. It also tracks that reader's position, which determines the versions that it still needs.
+/// Holds the compacted versions that the store has freed before a running snapshot or backup could
+/// read them. It also tracks that reader's position, which determines the versions that it still
+/// needs.
 #[derive(Debug, Default)]
 pub(in crate::store) struct PinnedVersions {
     /// The snapshot or backup contains the keys as they were at this revision.
     pub(in crate::store) revision: Revision,
-    /// The revisions whose events (puts and deletes) the snapshot or backup contains after the keys.
+    /// The revisions whose events (puts and deletes) the snapshot or backup contains after the
+    /// keys.
     pub(in crate::store) history: Range<Revision>,
-    /// The first key that the snapshot or backup has not read, or `None` once it has read all. Freed versions of earlier keys need not be kept.
+    /// The first key that the snapshot or backup has not read, or `None` once it has read all.
+    /// Freed versions of earlier keys need not be kept.
     pub(in crate::store) next_key: Option<Vec<u8>>,
-    /// The sequence number of the first event (put or delete) that the snapshot or backup has not read. The store numbers all its events consecutively. Earlier events need not be kept.
+    /// The sequence number of the first event (put or delete) that the snapshot or backup has not
+    /// read. The store numbers all its events consecutively. Earlier events need not be kept.
     pub(in crate::store) next_event: u64,
-    /// The versions at `revision` that the store has freed after a compaction, but that the snapshot or backup has yet to read.
+    /// The versions at `revision` that the store has freed after a compaction, but that the
+    /// snapshot or backup has yet to read.
     pub(in crate::store) keys: BTreeSet<VersionByKey>,
-    /// The events (puts and deletes) that the store has removed from its queue after a compaction, but that the snapshot or backup has yet to read, oldest first.
+    /// The events (puts and deletes) that the store has removed from its queue after a compaction,
+    /// but that the snapshot or backup has yet to read, oldest first.
     pub(in crate::store) events: BlockDeque<Version>,
-    /// The memory that stays allocated only for this snapshot or backup. If it grows too large while the member is short of memory, a backup is cancelled.
+    /// The memory that stays allocated only for this snapshot or backup. If it grows too large
+    /// while the member is short of memory, a backup is cancelled.
     pub(in crate::store) bytes: usize,
-    /// True if the reader keeps every version that it has read until it finishes, as a backup in etcd's format does to sort the keys. Reading a version then does not free it, so it still counts toward `bytes`.
+    /// True if the reader keeps every version that it has read until it finishes, as a backup in
+    /// etcd's format does to sort the keys. Reading a version then does not free it, so it still
+    /// counts toward `bytes`.
     pub(in crate::store) is_retained: bool,
 }
 
 impl PinnedVersions {
-    /// Keeps an event (a put or delete) that the store is removing from its queue, if the snapshot or backup has yet to read it. `number` is the event's position among all events that the store has ever had.
+    /// Keeps an event (a put or delete) that the store is removing from its queue, if the snapshot
+    /// or backup has yet to read it. `number` is the event's position among all events that the
+    /// store has ever had.
     pub(super) fn event_trimmed(&mut self, number: u64, event: &Version) {
         if number >= self.next_event && self.history.contains(&event.revision()) {
             self.events.push_back(event.clone());
         }
     }
 
-    /// Keeps a compacted version that the store is freeing, if the snapshot or backup has yet to read it, and adds its memory to `bytes`. The version was its key's current one until revision `replaced_at`.
+    /// Keeps a compacted version that the store is freeing, if the snapshot or backup has yet to
+    /// read it, and adds its memory to `bytes`. The version was its key's current one until
+    /// revision `replaced_at`.
     pub(super) fn version_freed(&mut self, version: &Version, replaced_at: Revision) {
         let is_unread = if self.history.contains(&version.revision()) {
             self.has_event_of(version)
@@ -66,7 +80,8 @@ impl PinnedVersions {
         }
     }
 
-    /// Returns whether the revision of `version` is between those of the first and the last put or delete in `events`. If so, `events` may still refer to the version and keep it allocated.
+    /// Returns whether the revision of `version` is between those of the first and the last put or
+    /// delete in `events`. If so, `events` may still refer to the version and keep it allocated.
     pub(in crate::store) fn has_event_of(&self, version: &Version) -> bool {
         let ends = self.events.get(0).zip(self.events.back());
         ends.is_some_and(|(first, last)| {
@@ -74,7 +89,9 @@ impl PinnedVersions {
         })
     }
 
-    /// Removes and returns the version with the smallest key in `keys`, unless that key sorts after `limit`. The caller passes the store's next key as `limit`, to merge both sources in key order.
+    /// Removes and returns the version with the smallest key in `keys`, unless that key sorts after
+    /// `limit`. The caller passes the store's next key as `limit`, to merge both sources in key
+    /// order.
     pub(in crate::store) fn take_key(&mut self, limit: Option<&[u8]>) -> Option<Version> {
         let VersionByKey(first) = self.keys.first()?;
         if limit.is_some_and(|limit| first.key() > limit) {
@@ -86,7 +103,9 @@ impl PinnedVersions {
         Some(version)
     }
 
-    /// Removes and returns the oldest put or delete in `events`. Its memory is subtracted from `bytes` only if the store no longer has the version that it wrote, because only then was it added.
+    /// Removes and returns the oldest put or delete in `events`. Its memory is subtracted from
+    /// `bytes` only if the store no longer has the version that it wrote, because only then was it
+    /// added.
     pub(in crate::store) fn take_event(&mut self, store: &Store) -> Option<Version> {
         let event = self.events.pop_front_if(|_| true)?;
         let kept = store.version_from(event.key(), event.revision());
@@ -96,7 +115,8 @@ impl PinnedVersions {
         Some(event)
     }
 
-    /// Subtracts a version that the snapshot or backup has just read from `bytes`, unless that reader keeps all versions until it finishes.
+    /// Subtracts a version that the snapshot or backup has just read from `bytes`, unless that
+    /// reader keeps all versions until it finishes.
     fn discount(&mut self, version: &Version) {
         if !self.is_retained {
             self.bytes = self.bytes.saturating_sub(version.memory_bytes());

@@ -95,11 +95,13 @@ impl<T, S: Default> BlockDeque<T, S> {
     /// Returns the number of leading elements for which `is_before` is true. The queue must be
     /// partitioned by that predicate.
     pub(in crate::store) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
-        // The first element that fails `is_before` is in, or directly after, the last block whose first element passes it.
+        // The first element that fails `is_before` is in, or directly after, the last block whose
+        // first element passes it.
         let begun = self.blocks.partition_point(|block| is_before(&block[0]));
         let Some(last) = begun.checked_sub(1) else { return 0 };
 
-        // Count the elements in the blocks before block `last`. Each has `BLOCK_LEN`, except the first block, from which some may have been popped.
+        // Count the elements in the blocks before block `last`. Each has `BLOCK_LEN`, except the
+        // first block, from which some may have been popped.
         let earlier = last.checked_sub(1).map_or(0, |full| self.blocks[0].len() + full * BLOCK_LEN);
         earlier + self.blocks[last].partition_point(is_before)
     }

@@ -45,7 +45,9 @@ struct SortedSlots {
     /// The slots of the puts, and the slots of the deletes. Each list is sorted by the events'
     /// keys.
     by_key: [Vec<u16>; 2],
-    /// The number of times that watchers have examined an event of this block that is not indexed yet. Those events are sorted into the index once these scans have cost as much as the sort would.
+    /// The number of times that watchers have examined an event of this block that is not indexed
+    /// yet. Those events are sorted into the index once these scans have cost as much as the sort
+    /// would.
     scan_count: usize,
 }
 
@@ -91,7 +93,9 @@ fn event<'a>(part: &EventSlice<'a>, slot: u16) -> &'a Version {
 }
 
 impl SortedSlots {
-    /// Removes the events that were freed after a compaction from this index by key. Adds the block's newer events once watchers have spent as much time scanning them as sorting them takes.
+    /// Removes the events that were freed after a compaction from this index by key. Adds the
+    /// block's newer events once watchers have spent as much time scanning them as sorting them
+    /// takes.
     fn update(&mut self, part: &EventSlice<'_>, meter: &WorkMeter) {
         if self.slots.start < part.first_slot {
             meter.charge(self.slots.len() / SLOTS_PER_UNIT);
@@ -128,7 +132,9 @@ impl SortedSlots {
         }
     }
 
-    /// Uses the index by key to find the events that match `filter` among the block positions (slots) in `wanted`, and returns their slots in ascending order. Returns `None` if `wanted` is empty, or if so many events match that scanning them all is cheaper.
+    /// Uses the index by key to find the events that match `filter` among the block positions
+    /// (slots) in `wanted`, and returns their slots in ascending order. Returns `None` if `wanted`
+    /// is empty, or if so many events match that scanning them all is cheaper.
     fn search(
         &self,
         part: &EventSlice<'_>,

@@ -60,7 +60,9 @@ pub(in crate::store) struct IndexBuilder {
     next_segment: usize,
     /// The first bucket that is not sorted yet.
     next_bucket: usize,
-    /// The highest revision among the versions that were put into buckets so far. The new index gets it as an upper bound, so that it need not dereference each version again for its revision.
+    /// The highest revision among the versions that were put into buckets so far. The new index
+    /// gets it as an upper bound, so that it need not dereference each version again for its
+    /// revision.
     revision: Revision,
     index: SortedIndex,
 }
@@ -111,7 +113,9 @@ impl Store {
         self.index_builder.borrow().is_some()
     }
 
-    /// Begins to build the sorted index if recovery has dropped it to load keys faster, and prevents [`defer_sorted_index`](Store::defer_sorted_index) from dropping it again. Call it before an operation that needs the keys in order.
+    /// Begins to build the sorted index if recovery has dropped it to load keys faster, and
+    /// prevents [`defer_sorted_index`](Store::defer_sorted_index) from dropping it again. Call it
+    /// before an operation that needs the keys in order.
     pub fn require_sorted_index(&mut self) {
         self.keeps_index = true;
         if !self.has_sorted_index() {
@@ -147,7 +151,8 @@ impl Store {
     /// table in it.
     pub(in crate::store) fn sorted_index_mut(&mut self) -> Option<&mut SortedIndex> {
         if !self.has_sorted_index() {
-            // The caller is changing a key. A partly built index may already hold that key's old version, so discard it.
+            // The caller is changing a key. A partly built index may already hold that key's old
+            // version, so discard it.
             *self.index_builder.get_mut() = None;
         }
         self.sorted_index.get_mut()
@@ -168,7 +173,8 @@ impl IndexBuilder {
         let mut builder =
             IndexBuilder { prefix: prefix.unwrap_or_default().into(), ..IndexBuilder::default() };
 
-        // Create the buckets. Every key in a bucket starts with the common prefix of the bucket's lower and upper bound, so the sort can ignore the first `prefix_len` bytes.
+        // Create the buckets. Every key in a bucket starts with the common prefix of the bucket's
+        // lower and upper bound, so the sort can ignore the first `prefix_len` bytes.
         let bounds = [&[][..]].into_iter().chain(later.iter().copied());
         for (number, bound) in bounds.enumerate() {
             let prefix_len = later.get(number).map_or(0, |upper| common_prefix(bound, upper).len());
@@ -214,7 +220,9 @@ impl IndexBuilder {
     /// Adds versions to their buckets.
     fn distribute(&mut self, versions: PrefetchBatch<&Version>, meter: &WorkMeter) {
         versions.iter().for_each(|version| version.prefetch());
-        // Find each version's bucket by binary search. The state of a search is a pair: 16 bytes of the key as a number, which is cheap to compare, and the first bucket that may contain the key.
+        // Find each version's bucket by binary search. The state of a search is a pair: 16 bytes of
+        // the key as a number, which is cheap to compare, and the first bucket that may contain the
+        // key.
         let search = |version: &&Version| (self.abbreviate(version.key()), 0);
         let mut searches: PrefetchBatch<(u128, usize)> = versions.iter().map(search).collect();
 
@@ -246,7 +254,8 @@ impl IndexBuilder {
         meter.charge(versions.len().div_ceil(SORTED_KEYS_PER_UNIT).max(key_bytes / VISIT_BYTES));
     }
 
-    /// Frees one bucket or chunk of a half-built index, after the store was cleared. Freeing it all at once could block the thread. Returns false if nothing is left.
+    /// Frees one bucket or chunk of a half-built index, after the store was cleared. Freeing it all
+    /// at once could block the thread. Returns false if nothing is left.
     pub(in crate::store) fn free_some(&mut self) -> bool {
         self.buckets.pop().is_some() || self.index.free_some()
     }
@@ -257,7 +266,9 @@ fn sort_bucket(mut versions: Vec<(u64, Version)>, meter: &WorkMeter) -> Vec<(u64
     meter.charge(versions.len().div_ceil(SORTED_KEYS_PER_UNIT));
     versions.sort_unstable_by_key(|(rank, _)| *rank);
 
-    // The numbers sorted above hold only eight bytes of each key, so versions with equal numbers must be sorted by their full keys. The lowest bit is the tombstone flag and not part of the key, so it is ignored.
+    // The numbers sorted above hold only eight bytes of each key, so versions with equal numbers
+    // must be sorted by their full keys. The lowest bit is the tombstone flag and not part of the
+    // key, so it is ignored.
     let runs = versions.chunk_by_mut(|(one, _), (other, _)| one | DELETED == other | DELETED);
     for tied in runs.filter(|run| run.len() > 1) {
         meter.charge(tied.len());

@@ -9,17 +9,21 @@
 use super::sorted_index::{GROWTH_KEYS, SmallKey};
 use crate::store::Version;
 
-/// Caches four bytes (a *hint*) of each key in one chunk, a sorted array of adjacent keys. A binary search compares these first, which avoids a CPU cache miss for most full keys.
+/// Caches four bytes (a *hint*) of each key in one chunk, a sorted array of adjacent keys. A binary
+/// search compares these first, which avoids a CPU cache miss for most full keys.
 #[derive(Debug, Default)]
 pub(in crate::store) struct KeyHints {
-    /// For each key in the chunk, its four bytes after `prefix`, or 0 if no search has read that key yet. Empty before the first search.
+    /// For each key in the chunk, its four bytes after `prefix`, or 0 if no search has read that
+    /// key yet. Empty before the first search.
     values: Vec<u32>,
     /// The prefix that all keys in the chunk share.
     prefix: SmallKey,
 }
 
 impl KeyHints {
-    /// Returns the position at which the new `key` belongs among the sorted `versions`, and inserts its four-byte abbreviation there. The caller must insert the key's version at that position, so that both lists stay aligned.
+    /// Returns the position at which the new `key` belongs among the sorted `versions`, and inserts
+    /// its four-byte abbreviation there. The caller must insert the key's version at that position,
+    /// so that both lists stay aligned.
     pub(in crate::store) fn insert(&mut self, versions: &[Version], key: &[u8]) -> usize {
         if self.values.is_empty() || !key.starts_with(&self.prefix) {
             self.update_prefix(versions, key);
@@ -48,7 +52,8 @@ impl KeyHints {
         low
     }
 
-    /// Splits the key abbreviations after their chunk was split into `lower` and `upper`. Keeps those of `lower`, and returns those of `upper`.
+    /// Splits the key abbreviations after their chunk was split into `lower` and `upper`. Keeps
+    /// those of `lower`, and returns those of `upper`.
     pub(in crate::store) fn split(&mut self, lower: &[Version], upper: &[Version]) -> KeyHints {
         if self.values.is_empty() {
             return KeyHints::default();
@@ -61,7 +66,8 @@ impl KeyHints {
         other
     }
 
-    /// Recomputes the common prefix of `versions` and `key`. If it has changed, resets the cached abbreviations, because they are the four bytes that follow the prefix.
+    /// Recomputes the common prefix of `versions` and `key`. If it has changed, resets the cached
+    /// abbreviations, because they are the four bytes that follow the prefix.
     fn update_prefix(&mut self, versions: &[Version], key: &[u8]) {
         let shared_len =
             |version: &Version| version.key().iter().zip(key).take_while(|(a, b)| a == b).count();

@@ -21,7 +21,9 @@ use crate::store::version::{StateHash, Version};
 /// The number of segments. It is small enough for their headers to stay in the CPU cache, and large
 /// enough that a segment grows in a fraction of a millisecond with ten million keys.
 const SEGMENTS: usize = 2 << 10;
-/// The number of consecutive hash buckets that `prefetch_vacancies` tries in order to find an occupied one. It prefetches that bucket in place of a nearby empty one, whose address hashbrown does not expose. A table is usually over 40% full, so this many mostly suffice.
+/// The number of consecutive hash buckets that `prefetch_vacancies` tries in order to find an
+/// occupied one. It prefetches that bucket in place of a nearby empty one, whose address hashbrown
+/// does not expose. A table is usually over 40% full, so this many mostly suffice.
 const NEARBY_BUCKETS: usize = 4;
 
 /// The hash of a key. It is valid for all tables that have the same seed.
@@ -164,7 +166,9 @@ impl<T: HasKey> KeyTable<T> {
         let segment = &mut self.segments[segment_of(hash)];
         let (removed, _) = segment.find_entry(hash, |element| element.key() == key).ok()?.remove();
 
-        // Shrink this part of the table if it is mostly empty, to return its memory. Judge that by the bucket count and not by `capacity`: hashbrown lowers the capacity for each marker that a removed entry leaves, so a large, emptied table can report a small one.
+        // Shrink this part of the table if it is mostly empty, to return its memory. Judge that by
+        // the bucket count and not by `capacity`: hashbrown lowers the capacity for each marker
+        // that a removed entry leaves, so a large, emptied table can report a small one.
         if segment.num_buckets() > 4 * (segment.len() + 2) {
             segment.shrink_to(segment.len() * 3 / 2, |other| self.hasher.hash_one(other.key()));
         }

@@ -38,7 +38,8 @@ pub(in crate::store) type PrefetchBatch<T> = SmallVec<T, PREFETCH_KEYS>;
 #[derive(Debug)]
 pub struct PrefetchedCommands<'a> {
     commands: RawCommandIter<'a>,
-    /// The key hashes of the next commands, which were computed for prefetching and are reused to apply them. They are in reverse order, so that `pop` yields that of the next command.
+    /// The key hashes of the next commands, which were computed for prefetching and are reused to
+    /// apply them. They are in reverse order, so that `pop` yields that of the next command.
     hashes: PrefetchBatch<KeyHash>,
 }
 
@@ -94,9 +95,11 @@ impl Store {
         hashes
     }
 
-    /// Prefetches into the CPU cache what `trim` will touch when it frees the next batch of compacted puts and deletes, those before revision `first`.
+    /// Prefetches into the CPU cache what `trim` will touch when it frees the next batch of
+    /// compacted puts and deletes, those before revision `first`.
     pub(in crate::store) fn prefetch_trim(&self, first: Revision) {
-        // Prefetch the events of this batch and the next. The previous call has thus already fetched this batch, so its keys can be hashed below without cache misses.
+        // Prefetch the events of this batch and the next. The previous call has thus already
+        // fetched this batch, so its keys can be hashed below without cache misses.
         self.events.iter_from(0).take(2 * PREFETCH_KEYS).for_each(Version::prefetch);
 
         let due = self.events.iter_from(0).take_while(|event| event.revision() < first);
@@ -104,7 +107,9 @@ impl Store {
         OlderVersions::prefetch(&self.older.candidates(&hashes));
     }
 
-    /// Prefetches the newest and the replaced versions of the keys that the first few `events` wrote, so that looking them up with [`version_from`](Store::version_from) does not miss the CPU cache.
+    /// Prefetches the newest and the replaced versions of the keys that the first few `events`
+    /// wrote, so that looking them up with [`version_from`](Store::version_from) does not miss the
+    /// CPU cache.
     pub(in crate::store) fn prefetch_histories<'a>(
         &self,
         events: impl Iterator<Item = &'a Version>,
@@ -145,7 +150,8 @@ impl Store {
         let older = self.older.candidates(hashes);
         OlderVersions::prefetch(&older);
 
-        // Also prefetch each key's most recently replaced version, because a lookup by revision examines that one first.
+        // Also prefetch each key's most recently replaced version, because a lookup by revision
+        // examines that one first.
         older.iter().for_each(|older| older.last().prefetch());
     }
 }

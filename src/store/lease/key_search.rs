@@ -37,7 +37,8 @@ enum KeySearchPhase {
 }
 
 impl LeaseKeySearch {
-    /// Returns the handle that keeps the search's revision readable despite compactions. The caller must close it when the search ends.
+    /// Returns the handle that keeps the search's revision readable despite compactions. The caller
+    /// must close it when the search ends.
     #[must_use]
     pub fn view(&self) -> &StoreView {
         &self.view
@@ -80,7 +81,10 @@ impl Store {
         }
     }
 
-    /// Continues to collect the keys of a lease. One call visits up to `max_keys` keys that are attached now, and up to `max_keys` later puts and deletes, which reveal keys that have changed since the search began. Returns whether the search is complete, or `None` if the store has cancelled it, for example to free memory.
+    /// Continues to collect the keys of a lease. One call visits up to `max_keys` keys that are
+    /// attached now, and up to `max_keys` later puts and deletes, which reveal keys that have
+    /// changed since the search began. Returns whether the search is complete, or `None` if the
+    /// store has cancelled it, for example to free memory.
     pub fn advance_lease_search(
         &self,
         search: &mut LeaseKeySearch,

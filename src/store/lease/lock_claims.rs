@@ -58,7 +58,9 @@ type ClaimIds = SmallVec<u64, 2>;
 /// The claims of `Lock` and `Campaign` calls, by key. Every claimed key exists and has a lease.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LockClaims {
-    /// A fencing number. Each claim carries the value that its member saw when it proposed the claim, and is ignored if that is lower than this. A cancelled `Lock` call can raise the number, so that its delayed claim cannot create a key that nothing would delete.
+    /// A fencing number. Each claim carries the value that its member saw when it proposed the
+    /// claim, and is ignored if that is lower than this. A cancelled `Lock` call can raise the
+    /// number, so that its delayed claim cannot create a key that nothing would delete.
     epoch: u64,
     by_key: BTreeMap<Bytes, ClaimIds>,
     memory_bytes: usize,
@@ -84,7 +86,9 @@ impl LockClaims {
         }
     }
 
-    /// Forgets which `Lock` and `Campaign` calls rely on each key that a transaction puts in either branch. A client now manages such a key directly, so cancelling one of those calls must no longer delete it.
+    /// Forgets which `Lock` and `Campaign` calls rely on each key that a transaction puts in either
+    /// branch. A client now manages such a key directly, so cancelling one of those calls must no
+    /// longer delete it.
     pub(in crate::store) fn drop_taken_over(&mut self, command: &Command) {
         let Command::Txn(txn) = command else { return };
         for operation in txn.success.iter().chain(&txn.failure) {
@@ -98,12 +102,16 @@ impl LockClaims {
         self.memory_bytes
     }
 
-    /// Frees the entry of one lock key. The contents of a cleared store are freed in such small steps to avoid blocking the thread. Returns false if nothing was left.
+    /// Frees the entry of one lock key. The contents of a cleared store are freed in such small
+    /// steps to avoid blocking the thread. Returns false if nothing was left.
     pub(in crate::store) fn free_one(&mut self) -> bool {
         self.by_key.pop_last().is_some()
     }
 
-    /// Splits the claims, which record the `Lock` and `Campaign` calls that rely on each key, into parts for a snapshot. Every part also stores `epoch`, the fencing number that rejects delayed claims. If that is above 0, there is one part even without claims, so that it is not lost.
+    /// Splits the claims, which record the `Lock` and `Campaign` calls that rely on each key, into
+    /// parts for a snapshot. Every part also stores `epoch`, the fencing number that rejects
+    /// delayed claims. If that is above 0, there is one part even without claims, so that it is not
+    /// lost.
     pub(in crate::store) fn snapshot_parts(&self) -> Vec<ClaimSnapshotPart> {
         let all = self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (key, *id)));
         let mut all = all.map(|(key, id)| StoredClaim { key: key.clone(), id }).peekable();
@@ -133,7 +141,9 @@ impl Store {
         self.leases.claims.by_key.get(key).map_or(&[], |ids| ids)
     }
 
-    /// Returns the fencing number that a `Lock` or `Campaign` call must include in its claim, the log command that creates its key. A cancelled call can raise the number, so that claims that are still on their way to the log are ignored.
+    /// Returns the fencing number that a `Lock` or `Campaign` call must include in its claim, the
+    /// log command that creates its key. A cancelled call can raise the number, so that claims that
+    /// are still on their way to the log are ignored.
     #[must_use]
     pub fn claim_epoch(&self) -> u64 {
         self.leases.claims.epoch
@@ -149,9 +159,13 @@ impl Store {
         }
     }
 
-    /// Applies the log command of a `Lock` or `Campaign` call: creates the call's key if it is missing, and records the call's id on that key. The command is ignored, with the effect `Unchanged`, if its fencing number (`epoch`) is outdated, because its call may have been cancelled already.
+    /// Applies the log command of a `Lock` or `Campaign` call: creates the call's key if it is
+    /// missing, and records the call's id on that key. The command is ignored, with the effect
+    /// `Unchanged`, if its fencing number (`epoch`) is outdated, because its call may have been
+    /// cancelled already.
     pub(in crate::store) fn claim(&mut self, claim: &LockClaim) -> ApplyOutcome {
-        // Store formats before `LOCK_CLAIMS` do not have this command, but a faulty peer may have logged it.
+        // Store formats before `LOCK_CLAIMS` do not have this command, but a faulty peer may have
+        // logged it.
         if self.format < StoreFormat::LOCK_CLAIMS || claim.epoch < self.claim_epoch() {
             return self.finish_unchanged();
         }
@@ -160,9 +174,13 @@ impl Store {
         let mut ids = self.leases.claims.take(&claim.key);
         let applied = self.apply(&Command::Txn(Box::new(claim.txn())).with_user(UserId::SERVER));
 
-        // Record the call on the key only if the key is new or other waiting calls are recorded on it. Otherwise something else relies on the key, such as the lock's holder, and cancelling this call must not delete it.
+        // Record the call on the key only if the key is new or other waiting calls are recorded on
+        // it. Otherwise something else relies on the key, such as the lock's holder, and cancelling
+        // this call must not delete it.
         if applied.result.is_ok() && (is_new || !ids.is_empty()) {
-            // `granted` names an earlier call that has obtained the lock. If that call is recorded on this key, the key must stay even if all other calls are cancelled. Drop all ids then, because a cancellation never deletes a key that has none.
+            // `granted` names an earlier call that has obtained the lock. If that call is recorded
+            // on this key, the key must stay even if all other calls are cancelled. Drop all ids
+            // then, because a cancellation never deletes a key that has none.
             let is_granted = claim.granted.is_some_and(|id| ids.binary_search(&id).is_ok());
             let is_unclaimed = is_granted || ids.len() >= MAX_KEY_CLAIMS;
             ids = if is_unclaimed { ClaimIds::new() } else { with_id(ids, claim.id) };

@@ -90,7 +90,8 @@ pub struct ExpiredLease {
 struct LeaseLifetime {
     ttl_s: u64,
     expires_ms: u64,
-    /// The number of keys that are attached to the lease. It omits imported or salvaged keys that already referred to the lease's id before the lease was granted.
+    /// The number of keys that are attached to the lease. It omits imported or salvaged keys that
+    /// already referred to the lease's id before the lease was granted.
     key_count: u32,
 }
 
@@ -134,7 +135,10 @@ impl LeaseTable {
             + self.owners.memory_bytes()
     }
 
-    /// Removes and returns all leases, before a snapshot is loaded. The lease clock, which only the leader's `Tick` commands normally advance, moves on by 1 ms. The snapshot may include ticks that this member never applied, and code that detects a tick by a change of the clock must notice them.
+    /// Removes and returns all leases, before a snapshot is loaded. The lease clock, which only the
+    /// leader's `Tick` commands normally advance, moves on by 1 ms. The snapshot may include ticks
+    /// that this member never applied, and code that detects a tick by a change of the clock must
+    /// notice them.
     pub(super) fn clear(&mut self) -> LeaseTable {
         std::mem::replace(
             self,
@@ -146,7 +150,8 @@ impl LeaseTable {
         )
     }
 
-    /// Frees one entry of each lease map. The contents of a cleared store are freed in such small steps to avoid blocking the thread. Returns false if nothing was left.
+    /// Frees one entry of each lease map. The contents of a cleared store are freed in such small
+    /// steps to avoid blocking the thread. Returns false if nothing was left.
     pub(super) fn free_one(&mut self) -> bool {
         self.by_expiry.pop_last();
         self.by_id.pop_last().is_some()
@@ -339,9 +344,13 @@ impl Store {
         Some(self.finish(result))
     }
 
-    /// Removes the expired and revoked leases, and deletes their keys. Returns `None` if the store's work counter reached `pause_at` first; the command must then be resumed.
+    /// Removes the expired and revoked leases, and deletes their keys. Returns `None` if the
+    /// store's work counter reached `pause_at` first; the command must then be resumed.
     ///
-    /// For a revoke, `revoked_at` is the store's revision before the command, which shows whether any key was deleted. It is `None` for a `Tick`, the command by which the leader advances the lease clock. A tick also starts the TTLs of the leases that were granted or renewed since the previous one.
+    /// For a revoke, `revoked_at` is the store's revision before the command, which shows whether
+    /// any key was deleted. It is `None` for a `Tick`, the command by which the leader advances the
+    /// lease clock. A tick also starts the TTLs of the leases that were granted or renewed since
+    /// the previous one.
     pub(super) fn sweep_leases(
         &mut self,
         revoked_at: Option<Revision>,
@@ -355,7 +364,9 @@ impl Store {
             {
                 self.continue_revoke(id, DELETE_STEP_KEYS.min(self.work.remaining(pause_at)));
             } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
-                // All expired leases are removed. A granted or renewed lease starts its TTL only at the next `Tick` command, which is this one, so set the expiry time of one such lease.
+                // All expired leases are removed. A granted or renewed lease starts its TTL only at
+                // the next `Tick` command, which is this one, so set the expiry time of one such
+                // lease.
                 leases.reschedule(
                     id,
                     leases.time_after(leases.by_id[&id].ttl_s.saturating_mul(1000)),

@@ -58,7 +58,8 @@ impl LeaseOwners {
         self.by_lease.len() * OWNED_BYTES + self.by_name.len() * OWNER_BYTES
     }
 
-    /// Frees the entry of one lease. The contents of a cleared store are freed in such small steps to avoid blocking the thread. Returns false if nothing was left.
+    /// Frees the entry of one lease. The contents of a cleared store are freed in such small steps
+    /// to avoid blocking the thread. Returns false if nothing was left.
     pub(in crate::store) fn free_one(&mut self) -> bool {
         let Some((&id, _)) = self.by_lease.last_key_value() else { return false };
         self.remove(id);

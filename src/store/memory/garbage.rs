@@ -24,7 +24,8 @@ pub struct StoreGarbage {
     pub(in crate::store) index_builder: Option<Box<IndexBuilder>>,
     pub(in crate::store) leases: LeaseTable,
     pub(in crate::store) events: BlockDeque<Version, EventIndex>,
-    /// The compacted versions that were set aside for the snapshots and backups that clearing the store has cancelled.
+    /// The compacted versions that were set aside for the snapshots and backups that clearing the
+    /// store has cancelled.
     pub(in crate::store) abandoned: Vec<PinnedVersions>,
 }
 

@@ -24,7 +24,9 @@ const DELETE_BYTES: usize = 72;
 const SNAPSHOT_OVERHEAD_BYTES: usize = 32;
 /// Frame padding adds at most `1 / PADDING_DIVISOR` to the size of a snapshot.
 const PADDING_DIVISOR: usize = 64;
-/// The maximum number of keys that one defragmentation step copies to new allocations. The allocator first hands out the last 200 freed allocations of a size, so a step must copy many more keys than that before the copies fill gaps in partly used pages.
+/// The maximum number of keys that one defragmentation step copies to new allocations. The
+/// allocator first hands out the last 200 freed allocations of a size, so a step must copy many
+/// more keys than that before the copies fill gaps in partly used pages.
 const DEFRAG_STEP_KEYS: usize = 2 << 10;
 /// The maximum number of bytes that one defragmentation step copies.
 const DEFRAG_STEP_BYTES: usize = 2 << 20;
@@ -142,7 +144,8 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
-            // Skip a version that a running snapshot or backup may hold its own reference to. Copying it would not free the old allocation.
+            // Skip a version that a running snapshot or backup may hold its own reference to.
+            // Copying it would not free the old allocation.
             let is_pinned =
                 self.retention.pinned_versions.values().any(|pinned| pinned.has_event_of(old));
             if !old.is_deleted() && old.memory_bytes() <= slab_pool::MAX_BYTES && !is_pinned {

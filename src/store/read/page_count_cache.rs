@@ -26,12 +26,15 @@ use crate::types::Revision;
 /// concurrent lists.
 const GENERATION_BYTES: usize = 512 << 10;
 
-/// The range of keys that a client has yet to read, when it lists a range in pages at one revision. It is the key under which their count is cached. The field order makes the cache entries of one listing sort next to each other, so that the nearest one can be found.
+/// The range of keys that a client has yet to read, when it lists a range in pages at one revision.
+/// It is the key under which their count is cached. The field order makes the cache entries of one
+/// listing sort next to each other, so that the nearest one can be found.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct ListRemainder {
     pub(in crate::store) revision: Revision,
     pub(super) fixed_bound: FixedBound,
-    /// The bound of the unread keys that moves with each page: their start in ascending order, and their exclusive end in descending order.
+    /// The bound of the unread keys that moves with each page: their start in ascending order, and
+    /// their exclusive end in descending order.
     pub(super) moving_bound: SmallKey,
 }
 
@@ -47,7 +50,10 @@ pub(in crate::store) enum FixedBound {
 /// A cache of the number of keys that remain in paginated lists.
 #[derive(Debug, Default)]
 pub(in crate::store) struct PageCountCache(
-    /// The cached counts, indexed by `is_first_page`. Most reads with a limit never request a second page, so first pages get their own maps and cannot evict the counts of later pages. Each pair is `[young, old]`: new counts go into `young`, which replaces `old` when it is full.
+    /// The cached counts, indexed by `is_first_page`. Most reads with a limit never request a
+    /// second page, so first pages get their own maps and cannot evict the counts of later pages.
+    /// Each pair is `[young, old]`: new counts go into `young`, which replaces `old` when it is
+    /// full.
     [[CacheGeneration; 2]; 2],
 );
 
@@ -58,7 +64,8 @@ struct CacheGeneration {
 }
 
 impl ListRemainder {
-    /// Returns the inclusive start of the keys that the client has yet to read, and their exclusive end if there is one.
+    /// Returns the inclusive start of the keys that the client has yet to read, and their exclusive
+    /// end if there is one.
     pub(in crate::store) fn bounds(&self) -> (&[u8], Option<&[u8]>) {
         match &self.fixed_bound {
             FixedBound::End(end) => (&self.moving_bound, end.as_deref()),
@@ -66,7 +73,9 @@ impl ListRemainder {
         }
     }
 
-    /// Returns the key range between two positions in the same paginated listing. If the number of keys after one position is cached, counting only this range gives the number after the other.
+    /// Returns the key range between two positions in the same paginated listing. If the number of
+    /// keys after one position is cached, counting only this range gives the number after the
+    /// other.
     pub(in crate::store) fn between<'a>(
         &'a self,
         other: &'a ListRemainder,
@@ -80,7 +89,8 @@ impl ListRemainder {
         (own.min(other), Some(own.max(other)))
     }
 
-    /// Returns whether this position in a paginated listing is at or beyond `other`, so that its unread keys are a subset of those of `other`.
+    /// Returns whether this position in a paginated listing is at or beyond `other`, so that its
+    /// unread keys are a subset of those of `other`.
     pub(super) fn is_within(&self, other: &ListRemainder) -> bool {
         match self.fixed_bound {
             FixedBound::End(_) => other.moving_bound <= self.moving_bound,
@@ -95,7 +105,9 @@ impl ListRemainder {
 }
 
 impl PageCountCache {
-    /// Returns the closest cached positions on either side of `remainder` in the same paginated listing, each with its number of unread keys. The caller then needs to count only the keys in between.
+    /// Returns the closest cached positions on either side of `remainder` in the same paginated
+    /// listing, each with its number of unread keys. The caller then needs to count only the keys
+    /// in between.
     pub(super) fn nearest(&self, remainder: &ListRemainder) -> [Option<(ListRemainder, usize)>; 2] {
         let all = self.0.as_flattened().iter().map(|generation| &generation.counts);
         let is_same_list = |(other, _): &(&ListRemainder, &usize)| {

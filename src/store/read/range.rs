@@ -49,7 +49,10 @@ pub struct RangeRead {
     /// Counts the keys beyond the limit, for the response's `count`. Set only while that is in
     /// progress.
     counter: Option<Box<RangeCounter>>,
-    /// True if the read may reuse key counts that earlier pages have cached, and may skip runs of keys that its revision filters exclude. It is false within a transaction in the Raft log, whose cost must be the same on all members. It is also false while a snapshot is loading, because counts of incomplete data must not be cached.
+    /// True if the read may reuse key counts that earlier pages have cached, and may skip runs of
+    /// keys that its revision filters exclude. It is false within a transaction in the Raft log,
+    /// whose cost must be the same on all members. It is also false while a snapshot is loading,
+    /// because counts of incomplete data must not be cached.
     may_use_shortcuts: bool,
     /// True if more keys match than the limit allows.
     more: bool,
@@ -87,7 +90,8 @@ fn is_backwards(request: &RangeRequest) -> bool {
 pub(in crate::store) enum RangeCounting {
     /// All keys of the range, also those beyond the limit.
     All,
-    /// Only the keys that the read visits until it reaches its limit. This saves work for callers that need the size of the response, but not its `count`.
+    /// Only the keys that the read visits until it reaches its limit. This saves work for callers
+    /// that need the size of the response, but not its `count`.
     UpToLimit,
 }
 
@@ -140,7 +144,9 @@ impl Store {
         max_work: usize,
     ) -> Result<bool, StoreError> {
         if reading.pin.is_some_and(|pin| !self.retention.pins.contains_key(&pin)) {
-            // The store has stopped keeping this read's revision, to free memory or to load a snapshot, so the read must start again. First wait until no snapshot is loading, and free the results so far in small steps.
+            // The store has stopped keeping this read's revision, to free memory or to load a
+            // snapshot, so the read must start again. First wait until no snapshot is loading, and
+            // free the results so far in small steps.
             if self.is_loading || !reading.discard(max_work) {
                 return Ok(false);
             }
@@ -168,7 +174,9 @@ impl Store {
         max_work: usize,
     ) -> Result<bool, StoreError> {
         let pause_at = self.work.after(max_work);
-        // Only transactions in the Raft log are barred from using cached counts and skipping keys, and this read is not in one. But while a snapshot is loading, the store has only some of its keys, and their count must not be cached.
+        // Only transactions in the Raft log are barred from using cached counts and skipping keys,
+        // and this read is not in one. But while a snapshot is loading, the store has only some of
+        // its keys, and their count must not be cached.
         reading.may_use_shortcuts = !self.is_loading;
         let is_complete = if is_backwards(&reading.request) {
             self.visit_backwards(reading, pause_at)
@@ -313,7 +321,9 @@ impl Store {
         pause_at: u64,
     ) -> bool {
         let counter = if reading.may_use_shortcuts {
-            // A request without a revision is the first page of a listing, because a client sends the first response's revision with all later pages. The counts of first pages are cached separately.
+            // A request without a revision is the first page of a listing, because a client sends
+            // the first response's revision with all later pages. The counts of first pages are
+            // cached separately.
             self.begin_remainder_count(remainder, reading.request.revision <= 0)
         } else {
             RangeCounter::new(remainder.bounds(), remainder.revision)

@@ -28,13 +28,19 @@ use crate::store::index::sorted_index::SmallKey;
 use crate::store::{Store, Version, VersionFields};
 use crate::types::Revision;
 
-/// A past key count can be derived from the current one by undoing the later puts and deletes. Undoing this many takes about as long as visiting and encoding one key, which is one work unit.
+/// A past key count can be derived from the current one by undoing the later puts and deletes.
+/// Undoing this many takes about as long as visiting and encoding one key, which is one work unit.
 const EVENTS_PER_UNIT: usize = 32;
-/// Correcting the current key count for this many later puts and deletes takes about as long as counting one key directly. This ratio decides which way of counting at a past revision is cheaper.
+/// Correcting the current key count for this many later puts and deletes takes about as long as
+/// counting one key directly. This ratio decides which way of counting at a past revision is
+/// cheaper.
 const EVENTS_PER_COUNTED_KEY: usize = 2;
-/// A count at a past revision first walks the sorted index, which is fast if few keys have changed since. The alternative is to correct the current count for all later puts and deletes. The walk is given up once it has cost the work of that alternative divided by this number.
+/// A count at a past revision first walks the sorted index, which is fast if few keys have changed
+/// since. The alternative is to correct the current count for all later puts and deletes. The walk
+/// is given up once it has cost the work of that alternative divided by this number.
 const CHUNK_BUDGET_DIVISOR: usize = 8;
-/// The number of keys that remain after a page is cached only if that number plus the work spent on counting them reaches this threshold. Smaller counts are cheap to repeat.
+/// The number of keys that remain after a page is cached only if that number plus the work spent on
+/// counting them reaches this threshold. Smaller counts are cheap to repeat.
 const MIN_CACHED_COST: usize = 256;
 
 /// The state of an incremental count of the keys in a range. The caller must keep the versions at
@@ -45,22 +51,30 @@ pub(in crate::store) struct RangeCounter {
     /// The first key that is not counted yet.
     start: SmallKey,
     end: Option<SmallKey>,
-    /// The number of keys counted so far. It is signed because the correction for later writes subtracts one per create and adds one per delete, and so may pass below zero.
+    /// The number of keys counted so far. It is signed because the correction for later writes
+    /// subtracts one per create and adds one per delete, and so may pass below zero.
     count: isize,
-    /// The work spent so far on walking the sorted index. When it gets too high, the counter switches to correcting the current count for later writes.
+    /// The work spent so far on walking the sorted index. When it gets too high, the counter
+    /// switches to correcting the current count for later writes.
     spent: usize,
-    /// The sequence numbers of the puts and deletes after `revision` for which `count` has yet to be corrected. `None` while the counter walks the sorted index instead.
+    /// The sequence numbers of the puts and deletes after `revision` for which `count` has yet to
+    /// be corrected. `None` while the counter walks the sorted index instead.
     to_undo: Option<Range<u64>>,
     page: Option<PendingPageCount>,
 }
 
-/// Identifies the keys that remain after one page of a paginated listing, so that their count can be cached for the next page once it is known.
+/// Identifies the keys that remain after one page of a paginated listing, so that their count can
+/// be cached for the next page once it is known.
 #[derive(Debug)]
 struct PendingPageCount {
     remainder: ListRemainder,
-    /// True if the request named no revision, which marks the first page of a listing. Most such reads never request another page, so their counts are cached separately and cannot evict those of later pages.
+    /// True if the request named no revision, which marks the first page of a listing. Most such
+    /// reads never request another page, so their counts are cached separately and cannot evict
+    /// those of later pages.
     is_first_page: bool,
-    /// The position of another page of the same listing, with the cached number of keys that follow it. If set, only the keys between the two pages are counted, and that number is adjusted by the result.
+    /// The position of another page of the same listing, with the cached number of keys that follow
+    /// it. If set, only the keys between the two pages are counted, and that number is adjusted by
+    /// the result.
     cached: Option<(ListRemainder, usize)>,
 }
 
@@ -90,7 +104,9 @@ impl Store {
         count
     }
 
-    /// Creates a counter for the keys that remain after one page of a paginated listing, which the response's `count` must include. If the count after another page is cached and that saves work, only the keys between the two pages are counted.
+    /// Creates a counter for the keys that remain after one page of a paginated listing, which the
+    /// response's `count` must include. If the count after another page is cached and that saves
+    /// work, only the keys between the two pages are counted.
     pub(super) fn begin_remainder_count(
         &self,
         remainder: ListRemainder,
@@ -104,7 +120,8 @@ impl Store {
             self.sorted_index().count_with_tombstones(start, end, &self.work)
         };
 
-        // The sorted index keeps totals of the current keys, which give a count at the current revision directly. So use the counts cached by other pages only for past revisions.
+        // The sorted index keeps totals of the current keys, which give a count at the current
+        // revision directly. So use the counts cached by other pages only for past revisions.
         let is_past = remainder.revision < self.revision || self.is_paused();
         let nearest =
             if is_past { self.page_counts.borrow().nearest(&remainder) } else { [None, None] };
@@ -147,7 +164,8 @@ impl Store {
         let mut page_counts = self.page_counts.borrow_mut();
         let count = match &cached {
             Some((known, count)) if remainder.is_within(known) => {
-                // The client has read past the page whose count was cached, and will not request it again. Evict that count, so that one listing does not fill the cache.
+                // The client has read past the page whose count was cached, and will not request it
+                // again. Evict that count, so that one listing does not fill the cache.
                 page_counts.remove(known);
                 count - counted
             }
@@ -161,12 +179,17 @@ impl Store {
         Some(count)
     }
 
-    /// Continues to count the keys at the counter's revision by walking the sorted index. Its chunks (runs of adjacent keys) have totals, so only chunks that changed since are counted key by key. Returns true at the end of the range. If the walk gets too slow, switches the counter to correcting the current count for later writes.
+    /// Continues to count the keys at the counter's revision by walking the sorted index. Its
+    /// chunks (runs of adjacent keys) have totals, so only chunks that changed since are counted
+    /// key by key. Returns true at the end of the range. If the walk gets too slow, switches the
+    /// counter to correcting the current count for later writes.
     fn count_by_chunks(&self, counter: &mut RangeCounter, pause_at: u64) -> bool {
         let revision = counter.revision;
         let end = counter.end.as_deref();
         let later_events = self.events_after(revision).len();
-        // Correcting the current count for later writes needs every put and delete after `revision`, and must tell creates from overwrites. Puts in the store format of release 0.1 do not record that difference.
+        // Correcting the current count for later writes needs every put and delete after
+        // `revision`, and must tell creates from overwrites. Puts in the store format of release
+        // 0.1 do not record that difference.
         let has_events = self.history_start().is_some_and(|start| start.revision <= revision);
         let undo_work = later_events / EVENTS_PER_UNIT;
         let is_short = undo_work > 0
@@ -191,7 +214,8 @@ impl Store {
 
         counter.start = SmallKey::from(next);
         if counter.spent >= budget {
-            // Walking the index is too slow. Add the number of keys that the rest of the range has now, and let `count_by_undo` correct it for the creates and deletes since `revision`.
+            // Walking the index is too slow. Add the number of keys that the rest of the range has
+            // now, and let `count_by_undo` correct it for the creates and deletes since `revision`.
             let after = self.retention.trimmed_count + self.events.len() as u64;
             counter.count += self.count_live(&counter.start, end).cast_signed();
             counter.to_undo = Some(after - later_events as u64..after);
@@ -199,7 +223,9 @@ impl Store {
         false
     }
 
-    /// Continues to turn the current key count into that at the counter's revision, by subtracting each later create in the range and adding each later delete. Returns true after the last one. Returns false at once if the counter is still walking the sorted index.
+    /// Continues to turn the current key count into that at the counter's revision, by subtracting
+    /// each later create in the range and adding each later delete. Returns true after the last
+    /// one. Returns false at once if the counter is still walking the sorted index.
     fn count_by_undo(&self, counter: &mut RangeCounter, pause_at: u64) -> bool {
         let RangeCounter { start, end, count, to_undo: Some(to_undo), .. } = counter else {
             return false;
@@ -216,7 +242,8 @@ impl Store {
         let end = end.as_deref();
         for event in self.events.iter_from(first as usize).take(events) {
             let VersionFields { key, value, writes, .. } = event.fields();
-            // `writes` is etcd's `version` of the key: 1 for a create and 0 for a delete. An overwrite has a higher one, and does not change the number of keys.
+            // `writes` is etcd's `version` of the key: 1 for a create and 0 for a delete. An
+            // overwrite has a higher one, and does not change the number of keys.
             if writes <= 1 && start <= key && end.is_none_or(|end| key < end) {
                 *count += if value.is_some() { -1 } else { 1 };
             }

@@ -35,13 +35,17 @@ pub(in crate::store) struct RangeResults {
     len: usize,
     /// An upper bound on the encoded size of all results, including those already taken.
     pub(in crate::store) encoded_bytes: usize,
-    /// An estimate of the bytes compared in sorting by value: each value counts once per step of a binary search among the results so far. A transaction in the Raft log is rejected if this exceeds `MAX_COMPARED_BYTES`. All members must reject the same ones, so the formula cannot change without a new store format.
+    /// An estimate of the bytes compared in sorting by value: each value counts once per step of a
+    /// binary search among the results so far. A transaction in the Raft log is rejected if this
+    /// exceeds `MAX_COMPARED_BYTES`. All members must reject the same ones, so the formula cannot
+    /// change without a new store format.
     pub(in crate::store) compared_bytes: usize,
     /// If true, the sort is skipped and the versions stay in key order. This is for callers that
     /// only need `encoded_bytes` and `compared_bytes`, which do not depend on the order if there is
     /// no limit.
     pub(in crate::store) is_unsorted: bool,
-    /// True if the request has no revision filters and asks for ascending key order. Keys are visited in that order, so `add` can append each without filtering or sorting.
+    /// True if the request has no revision filters and asks for ascending key order. Keys are
+    /// visited in that order, so `add` can append each without filtering or sorting.
     is_plain: bool,
 }
 

@@ -20,7 +20,9 @@ pub struct RangeScan {
     /// The revision to read at. With `None`, each step reads the revision that is current at that
     /// step.
     pub revision: Option<Revision>,
-    /// The maximum number of times that the `visit` callback reads each byte of a key. The scan estimates the callback's cost from it, so that one step stays within its work limit even with long keys.
+    /// The maximum number of times that the `visit` callback reads each byte of a key. The scan
+    /// estimates the callback's cost from it, so that one step stays within its work limit even
+    /// with long keys.
     pub passes: usize,
 }
 

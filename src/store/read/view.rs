@@ -43,7 +43,8 @@ pub struct StoreView {
     revision: Revision,
     /// The first key that was not visited, or `None` after the last one.
     next: Option<Vec<u8>>,
-    /// True if the view is for a snapshot or backup, and has yet to return some of the history of puts and deletes, which follows the keys.
+    /// True if the view is for a snapshot or backup, and has yet to return some of the history of
+    /// puts and deletes, which follows the keys.
     has_events: bool,
     /// The leases that are left to return. They precede the keys.
     leases: Vec<Lease>,
@@ -52,7 +53,10 @@ pub struct StoreView {
     /// The snapshot sections with quotas and lease owners that are left to return. They precede the
     /// keys.
     sections: Vec<SnapshotSection>,
-    /// `Some` while a snapshot's view has yet to return the summary of deletes, the key ranges that cover all compacted deletes. Deletes that are compacted but not yet freed must first be added to that summary. The value is the sequence number of the event at which that work continues.
+    /// `Some` while a snapshot's view has yet to return the summary of deletes, the key ranges that
+    /// cover all compacted deletes. Deletes that are compacted but not yet freed must first be
+    /// added to that summary. The value is the sequence number of the event at which that work
+    /// continues.
     unsummarized: Option<u64>,
     /// The lock claims that are left to return. They come last.
     claims: Vec<ClaimSnapshotPart>,
@@ -150,7 +154,8 @@ impl Store {
             // The first format has no history, so the snapshot consists of the current keys.
             (self.open_keys(self.revision, kind), Default::default())
         } else {
-            // If nothing was compacted, the history of puts and deletes contains every version, so the snapshot needs no separate pass over the keys.
+            // If nothing was compacted, the history of puts and deletes contains every version, so
+            // the snapshot needs no separate pass over the keys.
             let next = (self.retention.compacted > Revision(1)).then(Vec::new);
             let has_summary = next.is_some()
                 && self.format >= StoreFormat::QUOTAS
@@ -165,7 +170,8 @@ impl Store {
             (view, self.first_snapshot_event()..self.revision.next())
         };
 
-        // The store keeps freeing compacted versions while the snapshot is read. Register the view, so that those that it has yet to read are set aside for it.
+        // The store keeps freeing compacted versions while the snapshot is read. Register the view,
+        // so that those that it has yet to read are set aside for it.
         let before = self.events.partition_point(|event| event.revision() < history.start);
         let revision = view.revision;
         let next_key = view.next.clone();
@@ -177,7 +183,9 @@ impl Store {
         view
     }
 
-    /// Records that the reader of a snapshot or backup keeps all data that it has read until it closes `view`, as the encoder for etcd's format does to sort the keys. Compacted versions then keep counting toward the store's memory after they were read.
+    /// Records that the reader of a snapshot or backup keeps all data that it has read until it
+    /// closes `view`, as the encoder for etcd's format does to sort the keys. Compacted versions
+    /// then keep counting toward the store's memory after they were read.
     pub fn retain_pages(&mut self, view: &StoreView) {
         self.retention
             .pinned_versions
@@ -217,35 +225,45 @@ impl Store {
         owners.chain(self.sizes.quotas.snapshot_part().map(SnapshotSection::Quotas)).collect()
     }
 
-    /// Returns whether `view` can still be read. It cannot after it was closed, or after the store cancelled it to free memory or to load a snapshot.
+    /// Returns whether `view` can still be read. It cannot after it was closed, or after the store
+    /// cancelled it to free memory or to load a snapshot.
     #[must_use]
     pub fn is_open(&self, view: &StoreView) -> bool {
         self.retention.pins.contains_key(&view.pin)
     }
 
-    /// Ends the read through `view`, so that the compacted versions that were kept for it can be freed.
+    /// Ends the read through `view`, so that the compacted versions that were kept for it can be
+    /// freed.
     pub fn close(&mut self, view: &StoreView) {
         self.retention.unpin(view.pin);
     }
 
-    /// Frees memory by cancelling each running reader that keeps at least `max_bytes` of compacted history from being freed. Readers of a more important kind than `max_kind` are spared; for example, a backup is more important than a client's read.
+    /// Frees memory by cancelling each running reader that keeps at least `max_bytes` of compacted
+    /// history from being freed. Readers of a more important kind than `max_kind` are spared; for
+    /// example, a backup is more important than a client's read.
     pub fn cancel_views(&mut self, max_kind: ReaderKind, max_bytes: usize) {
         let compacted_bytes = self.recorded_bytes_at(self.retention.compacted);
         self.retention.cancel_views(max_kind, max_bytes, compacted_bytes);
     }
 
-    /// Keeps revision `from` and all later ones readable despite compactions, until the returned handle is released or the store cancels it to free memory. The versions at `from` must not have been freed yet.
+    /// Keeps revision `from` and all later ones readable despite compactions, until the returned
+    /// handle is released or the store cancels it to free memory. The versions at `from` must not
+    /// have been freed yet.
     pub fn hold(&mut self, from: Revision, kind: ReaderKind) -> RevisionHold {
         RevisionHold(self.pin(from, kind))
     }
 
-    /// Returns whether `hold` still keeps its revision readable. It does not after it was released, or after the store cancelled it to free memory or to load a snapshot.
+    /// Returns whether `hold` still keeps its revision readable. It does not after it was released,
+    /// or after the store cancelled it to free memory or to load a snapshot.
     #[must_use]
     pub fn is_held(&self, hold: &RevisionHold) -> bool {
         self.retention.pins.contains_key(&hold.0)
     }
 
-    /// Stops counting the history up to `revision` against `hold`. A hold keeps a revision readable despite compactions, and the store cancels one that retains too much memory. Without this exemption, the compaction that follows a large delete would cancel the hold before the deleted keys were sent to the client.
+    /// Stops counting the history up to `revision` against `hold`. A hold keeps a revision readable
+    /// despite compactions, and the store cancels one that retains too much memory. Without this
+    /// exemption, the compaction that follows a large delete would cancel the hold before the
+    /// deleted keys were sent to the client.
     pub fn exempt_history(&mut self, hold: &RevisionHold, revision: Revision) {
         let since_bytes = self.recorded_bytes_at(revision);
         self.retention.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
@@ -256,7 +274,9 @@ impl Store {
         self.retention.unpin(hold.0);
     }
 
-    /// Registers a reader of the keys at revision `from`, so that the history that it needs is not freed, and returns the registration's id. Snapshots and backups need all puts and deletes that a watch may still request. Other readers need only those after `from`.
+    /// Registers a reader of the keys at revision `from`, so that the history that it needs is not
+    /// freed, and returns the registration's id. Snapshots and backups need all puts and deletes
+    /// that a watch may still request. Other readers need only those after `from`.
     pub(in crate::store) fn pin(&mut self, from: Revision, kind: ReaderKind) -> u64 {
         let has_events = kind >= ReaderKind::Backup && self.format > StoreFormat::FIRST;
         let first_event = if has_events { self.first_event() } else { Revision(from.0 + 1) };
@@ -282,7 +302,9 @@ impl Store {
             return Some(ViewPage { section: Some(part), ..page });
         }
 
-        // `pinned` holds the freed versions that a snapshot or backup has yet to read. Take it out of the store while reading, because it is changed while `self` is borrowed. Other views have no such versions, and use an empty placeholder.
+        // `pinned` holds the freed versions that a snapshot or backup has yet to read. Take it out
+        // of the store while reading, because it is changed while `self` is borrowed. Other views
+        // have no such versions, and use an empty placeholder.
         let mut taken = self.retention.pinned_versions.remove(&view.pin);
         let mut placeholder = PinnedVersions::default();
         let pinned = taken.as_mut().unwrap_or(&mut placeholder);
@@ -325,7 +347,10 @@ impl Store {
         let mut bytes = 0;
         let mut visited = 0;
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
-            // Take the smaller of two keys: the next one that the store has freed and set aside in `pinned`, and the next one in the store. A key that is in both is returned only once. Versions are freed oldest first, so the store has only versions of it that are newer than the view's revision.
+            // Take the smaller of two keys: the next one that the store has freed and set aside in
+            // `pinned`, and the next one in the store. A key that is in both is returned only once.
+            // Versions are freed oldest first, so the store has only versions of it that are newer
+            // than the view's revision.
             let version = match pinned.take_key(stored.peek().map(|next| next.key())) {
                 Some(version) => Some(version),
                 None => self
@@ -343,7 +368,10 @@ impl Store {
         next.map(Version::key).min().map(<[u8]>::to_vec)
     }
 
-    /// Completes the summary of deletes (key ranges that cover the compacted deletes) for a snapshot, one batch of events per call. A delete normally enters the summary when it is freed, so those before revision `end` that are not freed yet must be added here. Returns the summary after the last batch.
+    /// Completes the summary of deletes (key ranges that cover the compacted deletes) for a
+    /// snapshot, one batch of events per call. A delete normally enters the summary when it is
+    /// freed, so those before revision `end` that are not freed yet must be added here. Returns the
+    /// summary after the last batch.
     fn read_summary(&mut self, view: &mut StoreView, end: Revision) -> Option<SnapshotSection> {
         let first = view.unsummarized.take()?.max(self.retention.trimmed_count);
         let events = self.events.iter_from((first - self.retention.trimmed_count) as usize);
@@ -362,7 +390,9 @@ impl Store {
             .then(|| SnapshotSection::Deletes(self.delete_summary.snapshot_part(view.revision)))
     }
 
-    /// Fills `page` with the next puts and deletes of a snapshot: first those that the store has freed and set aside in `pinned`, then those still in its event queue. Returns whether more remain.
+    /// Fills `page` with the next puts and deletes of a snapshot: first those that the store has
+    /// freed and set aside in `pinned`, then those still in its event queue. Returns whether more
+    /// remain.
     fn read_history(
         &self,
         pinned: &mut PinnedVersions,

@@ -65,12 +65,16 @@ pub struct WorkBudget {
     pub bytes: usize,
 }
 
-/// Describes the events that watchers have not read yet. The store keeps them even after they are compacted, so that a compaction does not cancel a watcher that is slightly behind.
+/// Describes the events that watchers have not read yet. The store keeps them even after they are
+/// compacted, so that a compaction does not cancel a watcher that is slightly behind.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchedHistory {
-    /// The first revision whose events have not been dispatched yet to the watchers, or to the worker threads that serve them. Events from here on are kept regardless of their memory.
+    /// The first revision whose events have not been dispatched yet to the watchers, or to the
+    /// worker threads that serve them. Events from here on are kept regardless of their memory.
     pub needed: Revision,
-    /// The first revision that the slowest watcher has yet to read. It is at most `needed`. The events between the two are kept only while the compacted history takes less than `max_bytes`, so that a slow client cannot exhaust the memory.
+    /// The first revision that the slowest watcher has yet to read. It is at most `needed`. The
+    /// events between the two are kept only while the compacted history takes less than
+    /// `max_bytes`, so that a slow client cannot exhaust the memory.
     pub wanted: Revision,
     /// The memory limit for compacted history that is kept for slow watchers.
     pub max_bytes: usize,
@@ -103,7 +107,9 @@ impl EventFilter {
     /// Returns whether the event that wrote `version` must include the previous version of its key.
     #[must_use]
     pub fn wants_previous(&self, version: &Version) -> bool {
-        // A put that created its key (`writes == 1`) has no previous version. A lookup could wrongly find one, because a history imported from etcd may delete and recreate a key in the same revision.
+        // A put that created its key (`writes == 1`) has no previous version. A lookup could
+        // wrongly find one, because a history imported from etcd may delete and recreate a key in
+        // the same revision.
         self.previous_after.is_some_and(|after| version.revision() > after)
             && version.fields().writes != 1
     }
@@ -219,7 +225,9 @@ impl Store {
         let mut versions = self.versions_from(newest, cursor.revision).peekable();
         while let Some(version) = versions.next_if(|version| version.revision() <= last) {
             events.extend(self.visit_event(version, filter, budget));
-            // Data imported from etcd can have several versions of a key at one revision. Stop only after the last of them: a single-key read resumes at the start of a revision, and would return the earlier ones twice.
+            // Data imported from etcd can have several versions of a key at one revision. Stop only
+            // after the last of them: a single-key read resumes at the start of a revision, and
+            // would return the earlier ones twice.
             if versions.peek().is_some_and(|next| next.revision() == version.revision()) {
                 continue;
             }
@@ -243,13 +251,16 @@ impl Store {
     ) -> bool {
         let first = self.events.len() - self.events_from(*cursor).len();
         let end = self.events.len() - self.events_after(last).len();
-        // Prefetch previous values only for the filter "all keys, with previous values", which is used to read the events for worker threads that serve watches. Any other filter may match few of the next events, so most prefetches would be wasted.
+        // Prefetch previous values only for the filter "all keys, with previous values", which is
+        // used to read the events for worker threads that serve watches. Any other filter may match
+        // few of the next events, so most prefetches would be wasted.
         let wants_all_previous =
             filter.previous_after.is_some() && *filter.key == [0] && *filter.range_end == [0];
 
         let parts = self.events.slices(first..end);
         let mut positions = parts.flat_map(|part| candidates(part, filter, &self.work));
-        // Finding the next matching event may search or build an index by key over a part of the event queue. Measure that work, and subtract it from the budget.
+        // Finding the next matching event may search or build an index by key over a part of the
+        // event queue. Measure that work, and subtract it from the budget.
         while let work_before = self.work()
             && let Some(at) = positions.next()
         {

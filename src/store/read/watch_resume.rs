@@ -23,11 +23,14 @@ use crate::types::Revision;
 #[derive(Debug)]
 pub struct ResumeCheck {
     start: Revision,
-    /// The store's compacted revision when the search for missed events began. The result is valid only up to this revision, so after a further compaction the watch may need another search.
+    /// The store's compacted revision when the search for missed events began. The result is valid
+    /// only up to this revision, so after a further compaction the watch may need another search.
     compacted: Revision,
-    /// The key of the watched range at which the search for missed events continues, if it has run out of work budget.
+    /// The key of the watched range at which the search for missed events continues, if it has run
+    /// out of work budget.
     next: Option<Box<[u8]>>,
-    /// A put of a watched key at exactly the watch's start revision. It does not count as missed, because its version is still stored and can be sent to the client.
+    /// A put of a watched key at exactly the watch's start revision. It does not count as missed,
+    /// because its version is still stored and can be sent to the client.
     put: Option<Version>,
 }
 
@@ -36,7 +39,8 @@ pub struct ResumeCheck {
 pub enum ResumeOutcome {
     /// The watch may have missed an event, and must be cancelled as compacted.
     Missed,
-    /// No watched key changed in the compacted revisions that the watch skips, so the watch continues at revision `next`.
+    /// No watched key changed in the compacted revisions that the watch skips, so the watch
+    /// continues at revision `next`.
     At {
         /// The revision after the compacted ones that were searched for missed events.
         next: Revision,
@@ -48,7 +52,10 @@ pub enum ResumeOutcome {
 }
 
 impl Store {
-    /// Begins to check whether a watch from revision `start`, which is already compacted, would miss any event. Returns `None` if that cannot be determined, because the store no longer knows which keys were deleted since `start`. That is so after a compaction that a client requested, for example.
+    /// Begins to check whether a watch from revision `start`, which is already compacted, would
+    /// miss any event. Returns `None` if that cannot be determined, because the store no longer
+    /// knows which keys were deleted since `start`. That is so after a compaction that a client
+    /// requested, for example.
     #[must_use]
     pub fn begin_resume_check(&self, start: Revision) -> Option<ResumeCheck> {
         let compacted = self.compacted();
@@ -80,7 +87,9 @@ impl Store {
         outcome
     }
 
-    /// Returns whether the stored versions of the watched keys show no change that the watch would miss between its start and the compacted revision. Returns `None` if the store's work counter reached `pause_at` first; the caller then yields and calls again.
+    /// Returns whether the stored versions of the watched keys show no change that the watch would
+    /// miss between its start and the compacted revision. Returns `None` if the store's work
+    /// counter reached `pause_at` first; the caller then yields and calls again.
     fn check_keys(
         &self,
         check: &mut ResumeCheck,
@@ -111,7 +120,9 @@ impl Store {
         check.next.is_none().then_some(missed_nothing)
     }
 
-    /// Returns whether the watch misses no change of the key of `newest`, because the key has no version between the watch's start and the compacted revision. One put at exactly the start is allowed if it can still be sent to the client, and is saved in `check` for that.
+    /// Returns whether the watch misses no change of the key of `newest`, because the key has no
+    /// version between the watch's start and the compacted revision. One put at exactly the start
+    /// is allowed if it can still be sent to the client, and is saved in `check` for that.
     fn missed_nothing(
         &self,
         newest: &Version,

@@ -33,7 +33,10 @@ use crate::types::{MAX_TXN_BYTES, StoreFormat};
 
 /// The maximum number of bytes that a transaction may read.
 const MAX_READ_BYTES: usize = MAX_TXN_VISITS * VISIT_BYTES;
-/// The maximum number of tombstones (deleted keys that are still in the index) that a transaction may step over in reads at past revisions. It bounds how long the transaction delays other writes. The range with the most tombstones is exempt, because stepping over them once costs less than deleting them did.
+/// The maximum number of tombstones (deleted keys that are still in the index) that a transaction
+/// may step over in reads at past revisions. It bounds how long the transaction delays other
+/// writes. The range with the most tombstones is exempt, because stepping over them once costs less
+/// than deleting them did.
 const MAX_SKIPPED_TOMBSTONES: usize = 4 * MAX_TXN_VISITS;
 
 /// The estimated cost of a transaction on the current data.
@@ -56,7 +59,8 @@ impl TxnCost {
 
 struct CostEstimator<'a> {
     store: &'a Store,
-    /// The value of the store's work counter at which estimating gives up, so that the estimate itself cannot block the thread for long.
+    /// The value of the store's work counter at which estimating gives up, so that the estimate
+    /// itself cannot block the thread for long.
     work_limit: u64,
     sum: TxnCost,
     /// The total size of the transaction's puts so far. Its later reads may return them.
@@ -82,7 +86,10 @@ impl Store {
         (keys <= MAX_TXN_VISITS).then_some(TxnCost { keys, bytes, has_ranges })
     }
 
-    /// Rejects a transaction before it is proposed if it would do too much work of a kind that members do not count when they apply it. That work is stepping over deleted keys in reads at past revisions and, in log formats before `METERED_SORTS`, sorting by value. This check itself visits up to [`MAX_TXN_VISITS`] keys.
+    /// Rejects a transaction before it is proposed if it would do too much work of a kind that
+    /// members do not count when they apply it. That work is stepping over deleted keys in reads at
+    /// past revisions and, in log formats before `METERED_SORTS`, sorting by value. This check
+    /// itself visits up to [`MAX_TXN_VISITS`] keys.
     ///
     /// # Errors
     /// When the transaction would delay the writes of all members for too long.
@@ -147,7 +154,8 @@ impl Store {
 }
 
 impl CostEstimator<'_> {
-    /// Adds the cost of the compares and of both branches to `sum`. Returns `None` if estimating has taken more work than `work_limit` allows.
+    /// Adds the cost of the compares and of both branches to `sum`. Returns `None` if estimating
+    /// has taken more work than `work_limit` allows.
     fn add_txn(&mut self, request: &TxnRequest) -> Option<()> {
         for compare in &request.compare {
             if compare.range_end.is_empty() {
@@ -187,7 +195,8 @@ impl CostEstimator<'_> {
         Some(())
     }
 
-    /// Adds the keys that a read visits, and the size of its response, to `sum`. Returns `None` if estimating has taken more work than `work_limit` allows.
+    /// Adds the keys that a read visits, and the size of its response, to `sum`. Returns `None` if
+    /// estimating has taken more work than `work_limit` allows.
     fn add_read(&mut self, range: &RangeRequest) -> Option<()> {
         if range.range_end.is_empty() && range.revision <= 0 {
             // Every Kubernetes update contains such a single-key read, so this path avoids
@@ -232,7 +241,8 @@ impl CostEstimator<'_> {
         is_complete.then_some(())
     }
 
-    /// Returns `None` if estimating has taken more work than `work_limit` allows, so that the caller can give up with `?`.
+    /// Returns `None` if estimating has taken more work than `work_limit` allows, so that the
+    /// caller can give up with `?`.
     fn check_work_limit(&self) -> Option<()> {
         (self.store.work() <= self.work_limit).then_some(())
     }

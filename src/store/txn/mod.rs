@@ -57,7 +57,8 @@ pub(super) struct TxnExecution {
     /// The revision at which reads see the store. After the first write it is the revision of the
     /// writes, so that later reads see them.
     revision: Revision,
-    /// False if no client waits for the response on this member. The writes are then applied without building a response.
+    /// False if no client waits for the response on this member. The writes are then applied
+    /// without building a response.
     responds: bool,
     plan: VecDeque<TxnStep>,
     /// The partial response of the innermost transaction that is being executed.

@@ -67,11 +67,14 @@ pub(in crate::store) struct TxnPlanner {
     pub(super) plan: VecDeque<TxnStep>,
     /// A stack of the remaining planning work. The last task runs next.
     tasks: SmallVec<PlannerTask, 2>,
-    /// The number of keys that the transaction may still visit before it is rejected with `LargeTxn`. A large value counts as several keys.
+    /// The number of keys that the transaction may still visit before it is rejected with
+    /// `LargeTxn`. A large value counts as several keys.
     pub(in crate::store) visits_left: usize,
-    /// The number of bytes that the transaction may still compare in sorts by value before it is rejected with `LargeTxn`.
+    /// The number of bytes that the transaction may still compare in sorts by value before it is
+    /// rejected with `LargeTxn`.
     sort_bytes_left: usize,
-    /// The first error found, such as a missing lease. It is returned only at the end of planning. If the transaction also turns out to visit too many keys, `LargeTxn` takes precedence.
+    /// The first error found, such as a missing lease. It is returned only at the end of planning.
+    /// If the transaction also turns out to visit too many keys, `LargeTxn` takes precedence.
     first_error: Option<StoreError>,
     /// The keys put by the operations planned so far, each with the size of its key and value.
     puts: BTreeMap<Bytes, usize>,
@@ -106,24 +109,35 @@ enum PlannerTask {
 struct TxnRead {
     reading: RangeRead,
     delete: Option<DeleteRangeRequest>,
-    /// The limit in the client's request. The limit in `reading` may be higher: planning sees the store before the transaction's earlier deletes, so it must also read the keys that will take the place of the deleted ones.
+    /// The limit in the client's request. The limit in `reading` may be higher: planning sees the
+    /// store before the transaction's earlier deletes, so it must also read the keys that will take
+    /// the place of the deleted ones.
     limit: i64,
-    /// The response size beyond which the transaction is certain to be rejected as too large. The read stops there, to avoid useless work.
+    /// The response size beyond which the transaction is certain to be rejected as too large. The
+    /// read stops there, to avoid useless work.
     max_bytes: usize,
-    /// The number of keys that this read has counted toward the transaction's limit on visited keys. Each key includes an allowance of [`VISIT_BYTES`] of response. Only response bytes beyond that allowance count as further keys.
+    /// The number of keys that this read has counted toward the transaction's limit on visited
+    /// keys. Each key includes an allowance of [`VISIT_BYTES`] of response. Only response bytes
+    /// beyond that allowance count as further keys.
     visits: usize,
     stage: ReadStage,
 }
 
 #[derive(Debug)]
 enum ReadStage {
-    /// Raises the read's limit by the number of keys that the transaction's earlier deletes may remove from its range, because planning still sees those keys. The field is the index of the next delete to account for.
+    /// Raises the read's limit by the number of keys that the transaction's earlier deletes may
+    /// remove from its range, because planning still sees those keys. The field is the index of the
+    /// next delete to account for.
     Widen(usize),
-    /// Counts the keys that the range may have had at a past revision, all of which count toward the transaction's limit on visited keys. The count stops at `most`. `next` is the first key not counted yet.
+    /// Counts the keys that the range may have had at a past revision, all of which count toward
+    /// the transaction's limit on visited keys. The count stops at `most`. `next` is the first key
+    /// not counted yet.
     CountPast { next: Bytes, most: usize },
-    /// Reads the range, including any extra keys that make up for the transaction's earlier deletes. The size of the results counts toward the transaction's cost limit.
+    /// Reads the range, including any extra keys that make up for the transaction's earlier
+    /// deletes. The size of the results counts toward the transaction's cost limit.
     Charge,
-    /// Reads the range again with the client's own limit, if the `Widen` stage has raised it. The resulting size counts toward the maximum size of the response.
+    /// Reads the range again with the client's own limit, if the `Widen` stage has raised it. The
+    /// resulting size counts toward the maximum size of the response.
     Measure,
 }
 
@@ -135,7 +149,8 @@ impl TxnPlanner {
         mode: TxnResponseMode,
         store: &Store,
     ) -> TxnPlanner {
-        // The limit on sorting by value keeps a transaction from delaying the writes behind it. One that only has range reads does not go through the Raft log, so it is exempt.
+        // The limit on sorting by value keeps a transaction from delaying the writes behind it. One
+        // that only has range reads does not go through the Raft log, so it is exempt.
         let limits_sorts = store.format >= StoreFormat::METERED_SORTS && !has_only_ranges(&request);
         TxnPlanner {
             revision: store.revision,
@@ -162,7 +177,9 @@ impl TxnPlanner {
         }
     }
 
-    /// Begins to plan a read-only transaction that does not go through the Raft log. The plan only evaluates the compares, and leaves the range reads to the caller. That delays no write, so the number of visited keys is not limited.
+    /// Begins to plan a read-only transaction that does not go through the Raft log. The plan only
+    /// evaluates the compares, and leaves the range reads to the caller. That delays no write, so
+    /// the number of visited keys is not limited.
     pub(super) fn without_reads(request: TxnRequest, store: &Store) -> TxnPlanner {
         TxnPlanner {
             omits_reads: true,
@@ -309,7 +326,9 @@ impl TxnPlanner {
             }
             Request::RequestRange(range) => self.begin_read(range, None, store)?,
             Request::RequestPut(put) => self.check_put(put, store)?,
-            // A delete runs in small steps, so the number of deleted keys needs no limit. Only the keys that it returns for `prev_kv` count toward the transaction's cost limit, like those of a read.
+            // A delete runs in small steps, so the number of deleted keys needs no limit. Only the
+            // keys that it returns for `prev_kv` count toward the transaction's cost limit, like
+            // those of a read.
             Request::RequestDeleteRange(delete) if delete.prev_kv => {
                 self.begin_read(range_of(&delete), Some(delete), store)?;
             }
@@ -355,7 +374,9 @@ impl TxnPlanner {
         self.plan.push_back(TxnStep::Delete(delete));
     }
 
-    /// Schedules the task that determines the cost and the response size of a read, so that a transaction that is too large is rejected before it writes anything. `delete` is set if the read stands for the keys that a delete with `prev_kv` returns.
+    /// Schedules the task that determines the cost and the response size of a read, so that a
+    /// transaction that is too large is rejected before it writes anything. `delete` is set if the
+    /// read stands for the keys that a delete with `prev_kv` returns.
     fn begin_read(
         &mut self,
         range: RangeRequest,
@@ -373,7 +394,9 @@ impl TxnPlanner {
 
         match store.read_as_of(range.clone(), self.revision) {
             Ok(mut reading) => {
-                // Planning needs only the size of the response, and without a limit the order does not affect it. So skip the sort, unless these results will also be sent to the client.
+                // Planning needs only the size of the response, and without a limit the order does
+                // not affect it. So skip the sort, unless these results will also be sent to the
+                // client.
                 reading.results.is_unsorted =
                     limit <= 0 && (delete.is_some() || !self.reuses_results());
                 let stage = if is_range { ReadStage::Widen(0) } else { ReadStage::Charge };
@@ -425,7 +448,9 @@ impl TxnPlanner {
             }
             ReadStage::Charge => {
                 let is_complete = store.visit_range(reading, pause_at, *max_bytes, counting);
-                // Members interrupt this read at different keys, but must reject the same transactions. They do, because the bytes compared for sorting only grow: if they exceed the limit at an interruption, they also exceed it at the end.
+                // Members interrupt this read at different keys, but must reject the same
+                // transactions. They do, because the bytes compared for sorting only grow: if they
+                // exceed the limit at an interruption, they also exceed it at the end.
                 let left_bytes = self.sort_bytes_left.checked_sub(reading.results.compared_bytes);
                 let left_bytes = left_bytes.ok_or(StoreError::LargeTxn)?;
                 if !is_complete {
@@ -460,9 +485,12 @@ impl TxnPlanner {
         Ok(())
     }
 
-    /// Returns an upper bound on the number of visited keys to count for a range read at a past revision. Counting can stop there: either the range cannot have had more keys, or the transaction has exceeded its limit and is rejected.
+    /// Returns an upper bound on the number of visited keys to count for a range read at a past
+    /// revision. Counting can stop there: either the range cannot have had more keys, or the
+    /// transaction has exceeded its limit and is rejected.
     fn max_past_visits(&self, reading: &RangeRead, store: &Store) -> usize {
-        // Each write since the read's revision may have deleted one key of the range. So the range then had at most its current keys plus one per later write.
+        // Each write since the read's revision may have deleted one key of the range. So the range
+        // then had at most its current keys plus one per later write.
         let later = store.events_after(reading.revision()).len();
         let most = current_visits(reading, store) + later;
         most.min(self.visits_left.saturating_add(1))
@@ -483,7 +511,9 @@ impl TxnPlanner {
         in_range.map(|(_, bytes)| bytes).sum()
     }
 
-    /// Adds a read whose cost is within the limits to the steps to execute. The results that planning has found become the response if no write of the transaction precedes the read. Otherwise the range is read again during execution, so that it sees those writes.
+    /// Adds a read whose cost is within the limits to the steps to execute. The results that
+    /// planning has found become the response if no write of the transaction precedes the read.
+    /// Otherwise the range is read again during execution, so that it sees those writes.
     fn plan_read(&mut self, TxnRead { mut reading, delete, .. }: TxnRead) {
         let put_bytes = if delete.is_some() { 0 } else { self.put_bytes };
         self.add_read_bytes(reading.results.encoded_bytes + put_bytes);
@@ -527,14 +557,18 @@ fn has_only_ranges(request: &TxnRequest) -> bool {
     operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))))
 }
 
-/// Returns how many keys a range read at the current revision counts toward the transaction's limit on visited keys. All members must reject the same transactions, so the result depends neither on the layout of the index nor on which compacted versions are freed yet.
+/// Returns how many keys a range read at the current revision counts toward the transaction's limit
+/// on visited keys. All members must reject the same transactions, so the result depends neither on
+/// the layout of the index nor on which compacted versions are freed yet.
 fn current_visits(RangeRead { request, results, .. }: &RangeRead, store: &Store) -> usize {
     let all = store.count_live(&request.key, upper_bound(&request.range_end));
     let ends_early = request.count_only || stops_at_limit(request) && !has_filters(request);
     all / COUNTED_KEYS_PER_VISIT + if ends_early { all.min(results.max_len) } else { all }
 }
 
-/// Returns whether earlier deletes in the transaction can change which keys fall within the limit of `range`. If so, the cost of the read must include keys beyond its limit, because it is computed before those deletes are executed.
+/// Returns whether earlier deletes in the transaction can change which keys fall within the limit
+/// of `range`. If so, the cost of the read must include keys beyond its limit, because it is
+/// computed before those deletes are executed.
 pub(super) fn can_widen(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && range.limit > 0 && !range.count_only
 }

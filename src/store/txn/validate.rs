@@ -75,7 +75,8 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     if writes > 1 {
         WriteSet::of_txn(request, StoreFormat::LATEST)?;
     }
-    // One unit of work is the cost of visiting one key. Validating an operation, or checking a write for conflicts, counts as a quarter of that.
+    // One unit of work is the cost of visiting one key. Validating an operation, or checking a
+    // write for conflicts, counts as a quarter of that.
     Ok((limits.max_total_operations() - remaining + writes) / 4)
 }
 
@@ -200,7 +201,9 @@ impl TxnDeletes {
         let before = self.0.deletes.range::<Bytes, _>(..next).next_back();
         let within =
             self.0.deletes.range::<Bytes, _>(next..).take_while(|(start, _)| **start < end);
-        // Walk the earlier deletes that may overlap this one, and collect the uncovered keys before each. The added empty range at `end` makes the loop also collect those after the last one.
+        // Walk the earlier deletes that may overlap this one, and collect the uncovered keys before
+        // each. The added empty range at `end` makes the loop also collect those after the last
+        // one.
         for (start, after) in before.into_iter().chain(within).chain([(&end, &end)]) {
             if next < start {
                 let key = next.clone();
@@ -238,7 +241,8 @@ impl WriteSet {
     /// transaction has put.
     fn of_branch(operations: &[RequestOp], format: StoreFormat) -> Result<WriteSet, StoreError> {
         let mut all = WriteSet::default();
-        // The puts of this branch itself, without those of nested transactions. No nested transaction may delete these keys.
+        // The puts of this branch itself, without those of nested transactions. No nested
+        // transaction may delete these keys.
         let mut direct = WriteSet::default();
         let has_nested = operations
             .iter()
@@ -258,7 +262,9 @@ impl WriteSet {
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let nested = WriteSet::of_txn(txn, format)?;
-                    // Select the puts whose keys the nested transaction must not delete: those of this branch itself and, in store formats before `PUT_THEN_DELETE`, also those of earlier nested transactions.
+                    // Select the puts whose keys the nested transaction must not delete: those of
+                    // this branch itself and, in store formats before `PUT_THEN_DELETE`, also those
+                    // of earlier nested transactions.
                     let protected =
                         if format < StoreFormat::PUT_THEN_DELETE { &all } else { &direct };
                     let has_put_conflict =

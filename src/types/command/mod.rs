@@ -46,7 +46,8 @@ use super::{
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 pub use reader::{CommandIter, RawCommand, RawCommandIter, check_commands, inspect_commands};
 
-/// A command that upgrades the store format has one of two kind bytes in the log: `UPGRADE` if the new format is at most this one, and `FINALIZE` otherwise. Both decode to the same command.
+/// A command that upgrades the store format has one of two kind bytes in the log: `UPGRADE` if the
+/// new format is at most this one, and `FINALIZE` otherwise. Both decode to the same command.
 const LAST_UPGRADE_FORMAT: StoreFormat = StoreFormat(3);
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
@@ -110,7 +111,9 @@ pub enum Command {
     Withdraw(Box<ClaimWithdrawal>),
     /// Sets or deletes the quota of a prefix.
     Quota(PrefixQuota),
-    /// Marks the start of the commands that a follower has forwarded to the leader in one batch. It does not change the store; the follower uses it to find its own commands in a log entry, and so to answer its clients.
+    /// Marks the start of the commands that a follower has forwarded to the leader in one batch. It
+    /// does not change the store; the follower uses it to find its own commands in a log entry, and
+    /// so to answer its clients.
     Batch(BatchId),
     /// Applies the inner command if the user has permission for it. Created by
     /// [`Command::with_user`].
@@ -158,7 +161,9 @@ impl EncodedTxn<'_> {
 /// Identifies a batch of commands that a follower has forwarded to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchId {
-    /// A random number that identifies the process of the follower that forwarded the batch. With it, the follower tells its own batches in the log from those of other followers, or from before its restart.
+    /// A random number that identifies the process of the follower that forwarded the batch. With
+    /// it, the follower tells its own batches in the log from those of other followers, or from
+    /// before its restart.
     pub origin: u64,
     /// The sequence number of the batch. It increases with each batch that the process forwards.
     pub number: u64,
@@ -184,7 +189,9 @@ pub enum LeaseCommand {
     Revoke(i64),
     /// Restarts the time to live of up to [`MAX_RENEWALS`] leases. Unknown ids are ignored.
     Renew(Vec<i64>),
-    /// Records in the log that at least this many milliseconds have passed since the previous `Tick`. The remaining time of leases is counted down by these commands, so it is the same on every member.
+    /// Records in the log that at least this many milliseconds have passed since the previous
+    /// `Tick`. The remaining time of leases is counted down by these commands, so it is the same on
+    /// every member.
     Tick(u64),
 }
 
@@ -220,7 +227,8 @@ pub enum CommandError {
     /// The kind is unknown to this version.
     #[error("unknown command kind {0}")]
     Kind(u8),
-    /// Commands that a follower has forwarded include an upgrade of the store format (the version of the rules for applying the log). Only the leader may propose that.
+    /// Commands that a follower has forwarded include an upgrade of the store format (the version
+    /// of the rules for applying the log). Only the leader may propose that.
     #[error("only the leader upgrades the format")]
     Upgrade,
     /// The transaction does not decode.
@@ -403,7 +411,9 @@ impl EntryBuilder {
         self.count_commands(count);
     }
 
-    /// Appends already encoded commands to the batch, and writes `user` into each header, so that this user's permissions are checked when they are applied. Panics on malformed input, so the commands must have been encoded by this server.
+    /// Appends already encoded commands to the batch, and writes `user` into each header, so that
+    /// this user's permissions are checked when they are applied. Panics on malformed input, so the
+    /// commands must have been encoded by this server.
     pub fn push_encoded_with_user(&mut self, user: UserId, mut commands: &[u8]) {
         while !commands.is_empty() {
             let header = CommandHeader::read(commands).expect("the command is valid");
@@ -533,7 +543,9 @@ impl Entry {
     /// Returns the format to which the entry upgrades the store, if it does.
     #[must_use]
     pub fn upgrade(&self) -> Option<StoreFormat> {
-        // A command that upgrades the store format is always first in its entry, so match its bytes directly: the kind, a key length of 0 (u16), a value length of 1 (u32), and the new format. That also works if the rest of the entry is in a format unknown to this release.
+        // A command that upgrades the store format is always first in its entry, so match its bytes
+        // directly: the kind, a key length of 0 (u16), a value length of 1 (u32), and the new
+        // format. That also works if the rest of the entry is in a format unknown to this release.
         match self.record()[HEADER_BYTES..] {
             [UPGRADE | FINALIZE, 0, 0, 1, 0, 0, 0, format, ..] => {
                 (self.kind() == EntryKind::Commands).then_some(StoreFormat(format))

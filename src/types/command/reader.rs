@@ -74,7 +74,10 @@ impl CommandIter {
         self.rest.advance(consumed_bytes);
     }
 
-    /// Returns the id of each batch of commands that a follower has forwarded to the leader, with the position of the batch's first command. A follower uses it to find its own writes in a log entry. Positions count this iterator's remaining commands from 0, including the marker command that precedes each batch.
+    /// Returns the id of each batch of commands that a follower has forwarded to the leader, with
+    /// the position of the batch's first command. A follower uses it to find its own writes in a
+    /// log entry. Positions count this iterator's remaining commands from 0, including the marker
+    /// command that precedes each batch.
     pub fn batches(&self) -> impl Iterator<Item = (BatchId, u32)> {
         let mut end = 0;
         CommandHeader::iter(&self.rest).zip(1..).filter_map(move |(header, next)| {
@@ -183,7 +186,8 @@ impl<'a> RawCommand<'a> {
     }
 }
 
-/// Returns the key of the first `Compare` in a protobuf-encoded `TxnRequest`, without the cost of decoding the whole transaction. That key is usually also the one that the transaction writes.
+/// Returns the key of the first `Compare` in a protobuf-encoded `TxnRequest`, without the cost of
+/// decoding the whole transaction. That key is usually also the one that the transaction writes.
 pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
     const COMPARE: u32 = 1;
     const KEY: u32 = 3;

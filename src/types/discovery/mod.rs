@@ -33,7 +33,9 @@ pub struct DiscoveryRequest {
     /// The sender has no cluster, and the receiver is one of its seeds (the addresses that it is
     /// configured to contact).
     pub is_to_seed: bool,
-    /// The sender's peer address in its own Raft configuration. Set only if the sender now runs at another address, and the cluster has not accepted the move. The sender may then be running on a copy of another member's data directory.
+    /// The sender's peer address in its own Raft configuration. Set only if the sender now runs at
+    /// another address, and the cluster has not accepted the move. The sender may then be running
+    /// on a copy of another member's data directory.
     pub former_addr: Option<String>,
 }
 
@@ -44,13 +46,21 @@ pub struct DiscoveryReply {
     pub from: ServerDescription,
     /// The sender takes part in the requester's Paxos ballots to bootstrap a cluster.
     pub joins_ballots: bool,
-    /// True if the sender's cluster has a member with the requester's name but another node id. A requester that was restored from the same backup then does not join that cluster, which stems from an earlier restore.
+    /// True if the sender's cluster has a member with the requester's name but another node id. A
+    /// requester that was restored from the same backup then does not join that cluster, which
+    /// stems from an earlier restore.
     pub has_duplicate_name: bool,
-    /// Set if the sender's cluster was created with `force-new-cluster` from a member of the requester's cluster. It names that member and the end of its log, and tells the requester that its cluster has been replaced.
+    /// Set if the sender's cluster was created with `force-new-cluster` from a member of the
+    /// requester's cluster. It names that member and the end of its log, and tells the requester
+    /// that its cluster has been replaced.
     pub forced_from: Option<PredecessorLog>,
-    /// In a migration from etcd: the id of the etcd member that the requester replaces, if the sender's cluster has a leader and keeps that member id reserved for it. It tells the requester that this is the cluster to join.
+    /// In a migration from etcd: the id of the etcd member that the requester replaces, if the
+    /// sender's cluster has a leader and keeps that member id reserved for it. It tells the
+    /// requester that this is the cluster to join.
     pub reserved_id: Option<u64>,
-    /// True if the sender's cluster has removed the requester. Only set for a requester that has moved to an address that the cluster does not know, where the usual notice of removal cannot reach it.
+    /// True if the sender's cluster has removed the requester. Only set for a requester that has
+    /// moved to an address that the cluster does not know, where the usual notice of removal cannot
+    /// reach it.
     pub has_removed_requester: bool,
 }
 
@@ -76,7 +86,10 @@ pub struct ServerDescription {
 pub enum LifecycleState {
     /// The server is empty or was restored from a backup, and has no cluster yet.
     Searching(SearchingState),
-    /// The server is migrating from the etcd member with this id, but cannot use that member's data. The member missed `mokv migrate freeze`, the command that stops all writes to etcd, so its data is not the final state. The server joins the new cluster once the others have formed it.
+    /// The server is migrating from the etcd member with this id, but cannot use that member's
+    /// data. The member missed `mokv migrate freeze`, the command that stops all writes to etcd, so
+    /// its data is not the final state. The server joins the new cluster once the others have
+    /// formed it.
     MissedFreeze(u64),
     /// The server belongs to a cluster.
     Member(JoinedState),
@@ -87,9 +100,11 @@ pub enum LifecycleState {
 pub struct SearchingState {
     /// The data that the server has restored from a backup, or `None` if the server is empty.
     pub copy: Option<RestoredCopy>,
-    /// Servers without a cluster agree on a new one by Paxos. This is the server's acceptor state in that protocol, or `None` if it does not take part.
+    /// Servers without a cluster agree on a new one by Paxos. This is the server's acceptor state
+    /// in that protocol, or `None` if it does not take part.
     pub acceptor: Option<AcceptorState>,
-    /// True if the server reaches enough other servers to propose a new cluster by Paxos. Only the highest-ranked of such servers proposes, so that proposals rarely compete.
+    /// True if the server reaches enough other servers to propose a new cluster by Paxos. Only the
+    /// highest-ranked of such servers proposes, so that proposals rarely compete.
     pub is_candidate: bool,
     /// All of the server's seeds (the addresses that it is configured to contact) respond to it.
     pub reaches_all_seeds: bool,
@@ -98,9 +113,13 @@ pub struct SearchingState {
     pub seed_clusters: BTreeSet<ClusterId>,
     /// The addresses that the server is configured to contact in search of a cluster.
     pub seeds: Vec<String>,
-    /// True if the server has the setting `non-voter`. It then does not count towards the Paxos quorum with which servers agree on a new cluster.
+    /// True if the server has the setting `non-voter`. It then does not count towards the Paxos
+    /// quorum with which servers agree on a new cluster.
     pub is_non_voter: bool,
-    /// True if the server is empty, has the setting `bootstrap`, and may create a cluster by itself, without first agreeing with other servers by Paxos. A server that finds such a server among its configured join addresses lets it go first, so that they do not create two clusters.
+    /// True if the server is empty, has the setting `bootstrap`, and may create a cluster by
+    /// itself, without first agreeing with other servers by Paxos. A server that finds such a
+    /// server among its configured join addresses lets it go first, so that they do not create two
+    /// clusters.
     pub bootstraps_alone: bool,
 }
 
@@ -109,13 +128,16 @@ pub struct SearchingState {
 pub struct RestoredCopy {
     /// The hash of the backup, never 0.
     pub origin: u64,
-    /// A fingerprint of the restored data, by which the servers that form a cluster tell whether they start with identical stores. `None` while the server is still hashing its data.
+    /// A fingerprint of the restored data, by which the servers that form a cluster tell whether
+    /// they start with identical stores. `None` while the server is still hashing its data.
     pub state: Option<RestoredState>,
     /// The names of the initial members that were specified for the restore. Empty if none were.
     pub member_names: Vec<String>,
-    /// If the data was migrated from etcd: the id of the etcd member whose files it comes from, read after writes to etcd were stopped. `None` otherwise.
+    /// If the data was migrated from etcd: the id of the etcd member whose files it comes from,
+    /// read after writes to etcd were stopped. `None` otherwise.
     pub etcd_id: Option<u64>,
-    /// The entry with which the server should appear in the new cluster's `MemberList`. Only set if the peer URLs to be listed for it differ from those in its own settings.
+    /// The entry with which the server should appear in the new cluster's `MemberList`. Only set if
+    /// the peer URLs to be listed for it differ from those in its own settings.
     pub member_entry: Option<Box<MemberEntry>>,
 }
 
@@ -128,17 +150,26 @@ pub struct JoinedState {
     pub origin: u64,
     /// The server currently has a known leader.
     pub has_leader: bool,
-    /// True if the server has no log entry, snapshot or vote yet. It knows its cluster's id, but holds none of that cluster's data.
+    /// True if the server has no log entry, snapshot or vote yet. It knows its cluster's id, but
+    /// holds none of that cluster's data.
     pub is_blank: bool,
-    /// True if all servers that this one is configured to contact (its seeds) respond, and none of them has data of its cluster. Members use these reports to decide whether the cluster's data is lost everywhere.
+    /// True if all servers that this one is configured to contact (its seeds) respond, and none of
+    /// them has data of its cluster. Members use these reports to decide whether the cluster's data
+    /// is lost everywhere.
     pub seeds_lack_data: bool,
-    /// The earlier clusters that `force-new-cluster` has replaced with this one, so that their remaining members can learn that they must stop. Once the server has decided to force a new cluster itself, its current cluster is listed too.
+    /// The earlier clusters that `force-new-cluster` has replaced with this one, so that their
+    /// remaining members can learn that they must stop. Once the server has decided to force a new
+    /// cluster itself, its current cluster is listed too.
     pub replaces: Vec<ClusterId>,
-    /// The end of the server's log, set while the server is about to run `force-new-cluster` from that log. If several members try that at once, only the one with the most up-to-date log proceeds.
+    /// The end of the server's log, set while the server is about to run `force-new-cluster` from
+    /// that log. If several members try that at once, only the one with the most up-to-date log
+    /// proceeds.
     pub forcing: Option<PredecessorLog>,
     /// The members of the cluster, including those that were added but have not started.
     pub members: Vec<DiscoveredMember>,
-    /// The term and index of the server's last log entry; only sent while it has no leader. A recovery after the loss of the majority compares these to find the surviving member with the most up-to-date log.
+    /// The term and index of the server's last log entry; only sent while it has no leader. A
+    /// recovery after the loss of the majority compares these to find the surviving member with the
+    /// most up-to-date log.
     pub log_end: Option<LogEnd>,
 }
 
@@ -156,7 +187,8 @@ pub struct LogEnd {
     pub index: u64,
 }
 
-/// Describes one member of a cluster to a server that is looking for a cluster to join. It may also describe a member that was added, for example by `MemberAdd`, but has not started yet.
+/// Describes one member of a cluster to a server that is looking for a cluster to join. It may also
+/// describe a member that was added, for example by `MemberAdd`, but has not started yet.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DiscoveredMember {
     /// The member's name. It may be empty for a reserved entry.
@@ -193,7 +225,8 @@ impl From<ServerDescription> for DiscoveryReply {
 }
 
 impl ServerDescription {
-    /// Describes a server that has no cluster and no data, and takes no part in the Paxos by which servers agree on a new cluster.
+    /// Describes a server that has no cluster and no data, and takes no part in the Paxos by which
+    /// servers agree on a new cluster.
     #[must_use]
     pub fn new(
         id: NodeId,
@@ -203,7 +236,8 @@ impl ServerDescription {
         ServerDescription { id, name, peer_addr, rpc_addr, cluster_name: String::new(), state }
     }
 
-    /// Returns a copy of this description with the same identity and addresses, but with the lifecycle state `state`.
+    /// Returns a copy of this description with the same identity and addresses, but with the
+    /// lifecycle state `state`.
     #[must_use]
     pub fn in_state(&self, state: LifecycleState) -> ServerDescription {
         ServerDescription { state, ..self.clone() }
@@ -271,19 +305,25 @@ impl ServerDescription {
         self.as_searching()?.copy.as_ref()
     }
 
-    /// Returns the fingerprint of the data that the server has restored from a backup, by which servers tell whether they have identical stores. Returns `None` if the server restored nothing, is still hashing its data, or already has a cluster.
+    /// Returns the fingerprint of the data that the server has restored from a backup, by which
+    /// servers tell whether they have identical stores. Returns `None` if the server restored
+    /// nothing, is still hashing its data, or already has a cluster.
     #[must_use]
     pub fn copy_state(&self) -> Option<RestoredState> {
         self.copy()?.state
     }
 
-    /// Returns whether the server was restored from a backup and is still hashing the restored data. It joins no cluster until then, because it cannot tell whether its data equals the cluster's.
+    /// Returns whether the server was restored from a backup and is still hashing the restored
+    /// data. It joins no cluster until then, because it cannot tell whether its data equals the
+    /// cluster's.
     #[must_use]
     pub fn is_hashing(&self) -> bool {
         self.copy().is_some_and(|copy| copy.state.is_none())
     }
 
-    /// Returns the hash of the backup that the server or its cluster was restored from, or 0 if there is none. Restored servers compare it to find the others that were restored from the same backup.
+    /// Returns the hash of the backup that the server or its cluster was restored from, or 0 if
+    /// there is none. Restored servers compare it to find the others that were restored from the
+    /// same backup.
     #[must_use]
     pub fn origin(&self) -> u64 {
         match self.as_member() {
@@ -314,13 +354,17 @@ impl ServerDescription {
         self.acceptor()?.entry.as_ref()
     }
 
-    /// Returns whether the server holds Raft state of `cluster`, or soon will: it has that cluster's leader, or has accepted the cluster's first log entry during bootstrap. Merely knowing the cluster's id does not count. Servers use this to decide whether a cluster's data is lost everywhere.
+    /// Returns whether the server holds Raft state of `cluster`, or soon will: it has that
+    /// cluster's leader, or has accepted the cluster's first log entry during bootstrap. Merely
+    /// knowing the cluster's id does not count. Servers use this to decide whether a cluster's data
+    /// is lost everywhere.
     #[must_use]
     pub fn has_data_of(&self, cluster: ClusterId) -> bool {
         self.cluster_of_data() == Some(cluster)
     }
 
-    /// Returns the cluster whose Raft state the server holds or is about to receive, if any; see [`has_data_of`](ServerDescription::has_data_of).
+    /// Returns the cluster whose Raft state the server holds or is about to receive, if any; see
+    /// [`has_data_of`](ServerDescription::has_data_of).
     #[must_use]
     pub fn cluster_of_data(&self) -> Option<ClusterId> {
         match self.as_member() {

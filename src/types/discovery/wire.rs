@@ -50,7 +50,10 @@ struct DiscoveryWireMessage {
     cluster: u64,
     #[prost(bool, tag = "7")]
     has_leader: bool,
-    /// One wire field for two flags about the sender's seeds, the servers that it is configured to contact. From a server without a cluster, it means that all seeds respond (`reaches_all_seeds`). From a member, it also means that none of them has data of the member's cluster (`seeds_lack_data`).
+    /// One wire field for two flags about the sender's seeds, the servers that it is configured to
+    /// contact. From a server without a cluster, it means that all seeds respond
+    /// (`reaches_all_seeds`). From a member, it also means that none of them has data of the
+    /// member's cluster (`seeds_lack_data`).
     #[prost(bool, tag = "10")]
     all_seeds_confirmed: bool,
     #[prost(string, tag = "12")]
@@ -91,7 +94,8 @@ struct DiscoveryWireMessage {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
-    // Protobuf tag 34 is skipped and must not be reused: older releases send it in their discovery requests, which this release still answers and would misread.
+    // Protobuf tag 34 is skipped and must not be reused: older releases send it in their discovery
+    // requests, which this release still answers and would misread.
     #[prost(fixed64, repeated, tag = "35")]
     seed_clusters: Vec<u64>,
     #[prost(message, optional, tag = "36")]
@@ -166,7 +170,10 @@ impl DiscoveryReply {
         Some(DiscoveryReply {
             joins_ballots: wire.joins_ballots,
             has_duplicate_name: wire.has_duplicate_name,
-            // The wire field `forced_log` names the log from which `force-new-cluster` starts, and has two meanings. If that log is of another cluster, the sender's cluster has replaced that one: this is `forced_from`. If it is of the sender's own cluster, the sender is only about to force a new cluster: `into_sender` decodes that as `forcing`.
+            // The wire field `forced_log` names the log from which `force-new-cluster` starts, and
+            // has two meanings. If that log is of another cluster, the sender's cluster has
+            // replaced that one: this is `forced_from`. If it is of the sender's own cluster, the
+            // sender is only about to force a new cluster: `into_sender` decodes that as `forcing`.
             forced_from: wire.forced_log.take_if(|log| log.cluster != wire.cluster),
             reserved_id: has_reserved_id.then_some(wire.etcd_id),
             has_removed_requester: wire.has_removed_requester,

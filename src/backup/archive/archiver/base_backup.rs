@@ -27,24 +27,29 @@ pub(super) enum BaseBackupStage {
     /// The backup is in the bucket. The archiver relies on it only once a later listing of the
     /// archive has found it.
     Uploaded,
-    /// The archiver is listing the bucket, to confirm that the uploaded backup is there and that the log continues from it.
+    /// The archiver is listing the bucket, to confirm that the uploaded backup is there and that
+    /// the log continues from it.
     Checking,
 }
 
-/// The progress of the next full backup: the archiver downloads it from the cluster, uploads it to the bucket, and then lists the bucket to confirm that it can be restored.
+/// The progress of the next full backup: the archiver downloads it from the cluster, uploads it to
+/// the bucket, and then lists the bucket to confirm that it can be restored.
 #[derive(Default)]
 pub(super) struct PendingBaseBackup {
     pub(super) stage: BaseBackupStage,
     /// The monotonic time before which the backup must not move to its next stage.
     pub(super) due_ms: u64,
     backoff_ms: u64,
-    /// The value of `SegmentBuilder::lineage` when the download began. That counter rises whenever the cluster may have been replaced between two watches. If the log continues with another value, it may not belong to this backup, so the backup is discarded.
+    /// The value of `SegmentBuilder::lineage` when the download began. That counter rises whenever
+    /// the cluster may have been replaced between two watches. If the log continues with another
+    /// value, it may not belong to this backup, so the backup is discarded.
     pub(super) lineage: u64,
     /// The last revision that was delivered by the watch that was open when the download began, or
     /// `u64::MAX` while that watch is still open. A backup with a later revision is discarded,
     /// because the next watch may follow another history.
     pub(super) watched_until: u64,
-    /// True if the archive's volume is full and all its backups and log segments are older than the retention. They are then deleted in favor of this backup, so that archiving can resume.
+    /// True if the archive's volume is full and all its backups and log segments are older than the
+    /// retention. They are then deleted in favor of this backup, so that archiving can resume.
     pub(super) replaces_expired: bool,
 }
 
@@ -56,7 +61,9 @@ impl PendingBaseBackup {
         self.due_ms = now.mono_ms + self.backoff_ms;
     }
 
-    /// Notes that a backup is being downloaded from the member that serves the open watch. `lineage` is the current count of reconnects at which the cluster may have been replaced. It is saved so that the backup can be discarded if another one occurs before the upload.
+    /// Notes that a backup is being downloaded from the member that serves the open watch.
+    /// `lineage` is the current count of reconnects at which the cluster may have been replaced. It
+    /// is saved so that the backup can be discarded if another one occurs before the upload.
     pub(super) fn begin_download(&mut self, lineage: u64, replaces_expired: bool) {
         self.stage = BaseBackupStage::Downloading;
         self.replaces_expired = replaces_expired;

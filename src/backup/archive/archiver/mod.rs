@@ -69,14 +69,17 @@ use timer::JobTimer;
 const WATCH_PAUSE_MS: u64 = 100;
 /// The maximum interval between two full backups. Half the retention applies if that is shorter.
 const MAX_BASE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
-/// The maximum interval between two deletions of expired objects. A quarter of the retention applies if that is shorter.
+/// The maximum interval between two deletions of expired objects. A quarter of the retention
+/// applies if that is shorter.
 const MAX_PRUNE_INTERVAL_MS: u64 = 3600 * 1000;
-/// The interval at which the archiver lists the bucket, to notice lost objects before a restore needs them.
+/// The interval at which the archiver lists the bucket, to notice lost objects before a restore
+/// needs them.
 const CHECK_INTERVAL_MS: u64 = 30_000;
 /// The interval between merges of small log objects. It also applies to pruning, if the last
 /// attempt failed or the volume is still full.
 const MAINTENANCE_INTERVAL_MS: u64 = 60_000;
-/// The pause before a failed listing of the bucket is retried, and before the first deletion of expired objects.
+/// The pause before a failed listing of the bucket is retried, and before the first deletion of
+/// expired objects.
 const RETRY_PAUSE_MS: u64 = 1000;
 /// The minimum size of the log since the last base backup at which that size makes a new base
 /// backup due.
@@ -97,7 +100,9 @@ pub struct TimelineArchiver<S> {
     carried: ArchiverCarryOver,
     /// The value of `--retention`, if it is set.
     retention_flag_ms: Option<u64>,
-    /// The retention that is used if `--retention` is not set and this cluster has nothing in the archive yet: the longest that the archive stores for any cluster, or the default in a new archive.
+    /// The retention that is used if `--retention` is not set and this cluster has nothing in the
+    /// archive yet: the longest that the archive stores for any cluster, or the default in a new
+    /// archive.
     inherited_retention_ms: Option<u64>,
     actions: VecDeque<ArchiverAction>,
     /// The reason for which the archiver ends, as soon as all waiting segments are stored.
@@ -110,7 +115,9 @@ pub struct TimelineArchiver<S> {
     appender: SegmentAppender,
     /// True if the last append to the log failed because the bucket or volume is full.
     is_full: bool,
-    /// True once the source cluster is accepted as the one whose history this archiver is continuing. Until then the archived objects may belong to another cluster, so the archiver does not merge them, and `--retention` cannot shorten their life.
+    /// True once the source cluster is accepted as the one whose history this archiver is
+    /// continuing. Until then the archived objects may belong to another cluster, so the archiver
+    /// does not merge them, and `--retention` cannot shorten their life.
     owns_timeline: bool,
     status: ArchiverStatus,
 
@@ -121,9 +128,12 @@ pub struct TimelineArchiver<S> {
     /// The result of the last successful check (a listing of the archive). Its `log_bytes` also
     /// counts the segments that were stored since.
     last_check: TimelineCheck,
-    /// True if the last listing of the bucket failed, or another archiver may have deleted a backup since. New writes are then not known to be restorable, so the reported lag keeps growing until a listing succeeds.
+    /// True if the last listing of the bucket failed, or another archiver may have deleted a backup
+    /// since. New writes are then not known to be restorable, so the reported lag keeps growing
+    /// until a listing succeeds.
     awaits_check: bool,
-    /// The end of the log as this archiver knew it when the current listing of the bucket began. If that listing finds an earlier end, stored segments were lost.
+    /// The end of the log as this archiver knew it when the current listing of the bucket began. If
+    /// that listing finds an earlier end, stored segments were lost.
     tip_at_check_start: Option<ArchivePosition>,
     check: JobTimer,
     prune: JobTimer,
@@ -229,7 +239,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if self.watch == ArchiverWatchState::Open {
             match self.builder.on_revision(arrival, revision, leases) {
                 Ok(RevisionOrder::InOrder) => {}
-                // The watch has skipped revisions. Treat them as compacted, so that the next archiver records them as missing from the log.
+                // The watch has skipped revisions. Treat them as compacted, so that the next
+                // archiver records them as missing from the log.
                 Ok(RevisionOrder::AfterGap) => {
                     self.end_when_stored(ArchiverEndReason::Compacted(self.builder.last_revision))
                 }
@@ -242,7 +253,10 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     /// returned it.
     pub fn on_probe(&mut self, sent: ClockReading, received: ClockReading, revision: u64) {
         if self.watch == ArchiverWatchState::Open {
-            // A new watch may have reached a replaced cluster, until its first revision was compared with the archive. Tag its reads with the next `lineage` number meanwhile, so that the appender does not take them as proof that the previous watch's cluster is still alive.
+            // A new watch may have reached a replaced cluster, until its first revision was
+            // compared with the archive. Tag its reads with the next `lineage` number meanwhile, so
+            // that the appender does not take them as proof that the previous watch's cluster is
+            // still alive.
             let current = self.builder.lineage;
             let lineage = if self.builder.is_comparing() { current + 1 } else { current };
 
@@ -330,7 +344,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if is_full && !was_full {
             self.prune.due_ms = 0;
         } else if was_full && !is_full {
-            // The volume is no longer full. Another archiver may have freed the space by deleting the backup on which this archiver's log builds, so list the bucket again before reporting new writes as restorable.
+            // The volume is no longer full. Another archiver may have freed the space by deleting
+            // the backup on which this archiver's log builds, so list the bucket again before
+            // reporting new writes as restorable.
             self.awaits_check = true;
             self.check.due_ms = 0;
         }
@@ -349,7 +365,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Handles a fresh listing of the bucket. Reports if the log or the backup that a restore of the latest state needs has been lost, and corrects the reported lag. Ends the archiver if the end of the log was lost, so that its successor resumes from what is left.
+    /// Handles a fresh listing of the bucket. Reports if the log or the backup that a restore of
+    /// the latest state needs has been lost, and corrects the reported lag. Ends the archiver if
+    /// the end of the log was lost, so that its successor resumes from what is left.
     fn apply_check(&mut self, now: ClockReading, checked: TimelineCheck) {
         let is_truncated = checked.tip.map(|tip| tip.extent.end) < self.tip_at_check_start;
         let epoch = checked.tip.map_or(0, |tip| tip.extent.epoch);
@@ -361,7 +379,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             self.actions.push_back(ArchiverAction::Report(ArchiverNotice::Lost(loss)));
         }
 
-        // The reported lag is the age of the newest state that can be restored. If objects were lost, or this archiver has not measured that age yet, take it from the listing of the bucket.
+        // The reported lag is the age of the newest state that can be restored. If objects were
+        // lost, or this archiver has not measured that age yet, take it from the listing of the
+        // bucket.
         if is_truncated || checked.current_base.is_none() || self.status.lag_from_ms.is_none() {
             let age_ms = checked
                 .complete_until_ms
@@ -374,7 +394,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         if self.appender.base_epoch > epoch {
             self.appender.lineage_check = LineageCheck::Unproven;
         } else if self.appender.tip.is_some_and(|tip| tip.extent.epoch < epoch) {
-            // The listing shows that another archiver has extended the log past a reconnect that this one has not seen. Force an append, even if the cluster is idle: it will find its position taken, which makes this archiver read the new segments.
+            // The listing shows that another archiver has extended the log past a reconnect that
+            // this one has not seen. Force an append, even if the cluster is idle: it will find its
+            // position taken, which makes this archiver read the new segments.
             self.builder.probe_due_ms = 0;
         }
 
@@ -399,7 +421,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         self.actions.pop_front()
     }
 
-    /// Returns how long archived objects are kept. `--retention` takes precedence over the value in the log's last segment. If the log is still empty, the value comes from the other clusters in the archive, or is the default.
+    /// Returns how long archived objects are kept. `--retention` takes precedence over the value in
+    /// the log's last segment. If the log is still empty, the value comes from the other clusters
+    /// in the archive, or is the default.
     fn retention_ms(&self) -> Option<u64> {
         self.retention_flag_ms
             .or(self.appender.tip.map_or(self.inherited_retention_ms, |tip| tip.retention_ms))
@@ -414,7 +438,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
             .filter(|base| base.epoch == tip.epoch && base.revision >= tip.hole_end)
     }
 
-    /// Returns true if the volume is full, and even the last segment and the newest backup are older than the retention. Pruning never deletes the latest state, so the archiver must then replace it with a new backup to make progress.
+    /// Returns true if the volume is full, and even the last segment and the newest backup are
+    /// older than the retention. Pruning never deletes the latest state, so the archiver must then
+    /// replace it with a new backup to make progress.
     fn is_full_and_expired(&self, now: ClockReading) -> bool {
         let has_expired = |time_ms: u64, uptime_or_wall_ms: u64| {
             let cutoff = |retention_ms| {
@@ -439,12 +465,16 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
     /// Starts the append of the next segment, and moves the other waiting segments to the spool.
     /// Ends the archiver if it was only waiting for its segments to be stored.
     fn advance_log(&mut self, now: ClockReading) {
-        // Even if the cluster is idle, store a segment with a read of its revision at least every half retention. If nothing were stored for a whole retention, the cluster would look shut down, and the operator could delete its archived history.
+        // Even if the cluster is idle, store a segment with a read of its revision at least every
+        // half retention. If nothing were stored for a whole retention, the cluster would look shut
+        // down, and the operator could delete its archived history.
         let due_ms =
             self.retention_ms().map_or(u64::MAX, |retention_ms| now.mono_ms + retention_ms / 2);
         self.builder.probe_due_ms = self.builder.probe_due_ms.min(due_ms);
 
-        // Each segment stores the total running time of archivers, so that a wrong date alone cannot expire it. That clock reads 0 in a new archive, and the first segment starts it at the wall-clock time.
+        // Each segment stores the total running time of archivers, so that a wrong date alone
+        // cannot expire it. That clock reads 0 in a new archive, and the first segment starts it at
+        // the wall-clock time.
         let uptime_ms = Some(self.carried.uptime.read(now)).filter(|reading_ms| *reading_ms > 0);
         let stamps = (uptime_ms.unwrap_or(now.wall_ms.max(1)), self.retention_ms());
         let stamp =
@@ -479,7 +509,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Opens a new watch of the source cluster if none is open and the reconnect pause is over. Waits while the disk queue of unstored segments is full, because further events would pile up in memory.
+    /// Opens a new watch of the source cluster if none is open and the reconnect pause is over.
+    /// Waits while the disk queue of unstored segments is full, because further events would pile
+    /// up in memory.
     fn advance_watch(&mut self, now: ClockReading) {
         let has_space = self.pending_end.is_none() && self.builder.closed.is_empty();
         if matches!(self.watch, ArchiverWatchState::Closed(due_ms) if has_space && now.mono_ms >= due_ms)
@@ -489,7 +521,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Updates the reported lag. The archiver regularly reads the source cluster's revision. Once the revision from such a read is in the bucket, every write that was acknowledged before the read was sent can be restored, so the lag counts from that time.
+    /// Updates the reported lag. The archiver regularly reads the source cluster's revision. Once
+    /// the revision from such a read is in the bucket, every write that was acknowledged before the
+    /// read was sent can be restored, so the lag counts from that time.
     fn advance_status(&mut self) {
         let SegmentAppender { stored_count, lineage_check, .. } = self.appender;
         let is_safe = self.current_base().is_some()
@@ -501,7 +535,8 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         {
             self.status.complete_until_ms = Some(probe.sent_ms);
             self.status.lag_from_ms = Some(probe.sent_ms.cast_signed());
-            // Archiving works, so forget which archived histories (timelines) this cluster has contradicted. If the cluster is replaced again, the new one may continue any of them.
+            // Archiving works, so forget which archived histories (timelines) this cluster has
+            // contradicted. If the cluster is replaced again, the new one may continue any of them.
             self.carried.rejected_timelines.clear();
         }
     }
@@ -529,7 +564,10 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let next = &mut self.next_base;
         let is_watching = self.watch == ArchiverWatchState::Open && !self.builder.is_comparing();
         let is_lineage_confirmed = *lineage_check == LineageCheck::Confirmed;
-        // A new backup is useful only if the log in the bucket can be replayed on top of it, so that log must be known to come from the same cluster as the open watch. If another archiver has stored a backup from after a later reconnect, this archiver must first read the segments that follow that reconnect.
+        // A new backup is useful only if the log in the bucket can be replayed on top of it, so
+        // that log must be known to come from the same cluster as the open watch. If another
+        // archiver has stored a backup from after a later reconnect, this archiver must first read
+        // the segments that follow that reconnect.
         let is_log_current = is_lineage_confirmed
             && *lineage == self.builder.lineage
             && !tip.is_format_1()
@@ -537,7 +575,9 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         let needs_download = is_due && is_log_current || is_full_and_expired;
         let is_spool_full = !self.builder.closed.is_empty();
 
-        // The log can be replayed on top of a downloaded backup only if the cluster cannot have been replaced since the download began, and the log has no break after the backup's revision.
+        // The log can be replayed on top of a downloaded backup only if the cluster cannot have
+        // been replaced since the download began, and the log has no break after the backup's
+        // revision.
         let is_same_lineage = *lineage == next.lineage;
         let continued_revisions = *min_base_revision..=next.watched_until;
 
@@ -546,15 +586,21 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                 next.begin_download(self.builder.lineage, is_full_and_expired);
                 self.actions.push_back(ArchiverAction::Download);
             }
-            // A new backup must replace the expired objects on the full volume. Downloading it needs an open watch, but none is opened while the disk queue of unstored segments is full. So restart the archiver, which discards that queue.
+            // A new backup must replace the expired objects on the full volume. Downloading it
+            // needs an open watch, but none is opened while the disk queue of unstored segments is
+            // full. So restart the archiver, which discards that queue.
             BaseBackupStage::Idle if is_full_and_expired && is_spool_full => {
                 self.end(ArchiverEndReason::Reopen)
             }
-            // The volume's state changed during the download: either it is now full of expired objects that the backup must replace, or it no longer is. The two cases store the backup differently, so download a new one.
+            // The volume's state changed during the download: either it is now full of expired
+            // objects that the backup must replace, or it no longer is. The two cases store the
+            // backup differently, so download a new one.
             BaseBackupStage::Downloaded(_) if is_full_and_expired != next.replaces_expired => {
                 next.stage = BaseBackupStage::Idle
             }
-            // The volume is full and everything on it has expired, so store this backup in its place. The backup gets an epoch number that no segment has, because the old log does not lead to it.
+            // The volume is full and everything on it has expired, so store this backup in its
+            // place. The backup gets an epoch number that no segment has, because the old log does
+            // not lead to it.
             BaseBackupStage::Downloaded(base) if is_full_and_expired => {
                 let base = BaseBackup { epoch: tip.extent.epoch + 1, uptime_ms, ..base };
                 next.stage = BaseBackupStage::Uploading(base);
@@ -566,13 +612,17 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
                     expired_base,
                 }));
             }
-            // The cluster may have been replaced since the download began, or the log has a break after the backup's revision. The log cannot safely be replayed on top of this backup, so download another.
+            // The cluster may have been replaced since the download began, or the log has a break
+            // after the backup's revision. The log cannot safely be replayed on top of this backup,
+            // so download another.
             BaseBackupStage::Downloaded(base)
                 if !is_same_lineage || !continued_revisions.contains(&base.revision) =>
             {
                 next.retry(now, BaseBackupStage::Idle);
             }
-            // Upload a backup only once the log in the bucket has reached its revision. Otherwise the cluster could be restored to an earlier state in between, and the log would then reach that revision with other writes than the backup contains.
+            // Upload a backup only once the log in the bucket has reached its revision. Otherwise
+            // the cluster could be restored to an earlier state in between, and the log would then
+            // reach that revision with other writes than the backup contains.
             BaseBackupStage::Downloaded(base)
                 if is_lineage_confirmed && base.revision <= self.appender.stored_revision =>
             {
@@ -584,7 +634,10 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         }
     }
 
-    /// Starts the periodic jobs that are due: listing the bucket to detect lost objects, deleting expired objects, and merging small ones. Once the source cluster is accepted as the one whose history is being continued, also applies `--retention` to that history, and reports if this changes it.
+    /// Starts the periodic jobs that are due: listing the bucket to detect lost objects, deleting
+    /// expired objects, and merging small ones. Once the source cluster is accepted as the one
+    /// whose history is being continued, also applies `--retention` to that history, and reports if
+    /// this changes it.
     fn advance_timers(&mut self, now: ClockReading) {
         let tip = self.appender.tip;
         if let Some(tip) = tip

@@ -28,7 +28,8 @@ pub enum ArchiverAction {
     Run(BucketJob),
     /// Logs a notice for the operator.
     Report(ArchiverNotice),
-    /// Ends this archiver. The caller then lists the archive again and creates a new one. It passes [`ArchiverCarryOver`] on, so that the new archiver does not run into the same problem.
+    /// Ends this archiver. The caller then lists the archive again and creates a new one. It passes
+    /// [`ArchiverCarryOver`] on, so that the new archiver does not run into the same problem.
     End(ArchiverEndReason, ArchiverCarryOver),
 }
 

@@ -173,7 +173,10 @@ async fn execute_all(
     for (index, change) in changes.into_iter().enumerate() {
         execute_and_print(change, login).await?;
 
-        // If two permissions of a role begin at the same key, etcd may add a grant as a duplicate instead of replacing the old permission, which leaves the old access in place. So read the roles again after the last permission change. Where a role still has more access than the policy file allows, revoke the key range and grant it again.
+        // If two permissions of a role begin at the same key, etcd may add a grant as a duplicate
+        // instead of replacing the old permission, which leaves the old access in place. So read
+        // the roles again after the last permission change. Where a role still has more access than
+        // the policy file allows, revoke the key range and grant it again.
         if Some(index) == last_permission_change {
             let policy = login.policy;
             let roles = read_roles(login.ensure_admin().await?, policy).await?;
@@ -202,7 +205,10 @@ async fn execute(
             let password = Some(SecretText(BASE64.encode(random.expose())));
             AuthChangeRequest::AddUser { user, password }.execute(client).await
         }
-        // The user may have etcd's `no_password` option, in which case the server would silently ignore the new password. While access control is off, every login succeeds, so a test login cannot detect that. Delete the user and add it again instead, which is safe because no request is authenticated at this time.
+        // The user may have etcd's `no_password` option, in which case the server would silently
+        // ignore the new password. While access control is off, every login succeeds, so a test
+        // login cannot detect that. Delete the user and add it again instead, which is safe because
+        // no request is authenticated at this time.
         AuthChangeRequest::SetPassword { user, password } if !cluster_state.is_enabled => {
             AuthChangeRequest::DeleteUser { user: user.clone() }.execute(client).await?;
             AuthChangeRequest::AddUser { user: user.clone(), password: Some(password) }
@@ -295,7 +301,9 @@ impl AdminLogin<'_> {
         }
     }
 
-    /// Returns a client whose user has the role root, which changing users and roles requires. Keeps the current client if its user has that role. Otherwise tries the passwords of the users to whom the policy file gives the role, starting with the user root.
+    /// Returns a client whose user has the role root, which changing users and roles requires.
+    /// Keeps the current client if its user has that role. Otherwise tries the passwords of the
+    /// users to whom the policy file gives the role, starting with the user root.
     async fn ensure_admin(&mut self) -> Result<&Client, CliError> {
         let Some(rejection) = admin_rejection(&self.client).await? else { return Ok(&self.client) };
 

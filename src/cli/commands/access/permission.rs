@@ -50,7 +50,8 @@ impl PermissionRange {
             RangeExtent::SingleKey if key.is_empty() => {
                 return Err("the key is empty; give a key, or a prefix".to_owned());
             }
-            // Reject a range that contains no key. Keys cannot be empty, so a range with an empty start really begins at "\0", the lowest valid key.
+            // Reject a range that contains no key. Keys cannot be empty, so a range with an empty
+            // start really begins at "\0", the lowest valid key.
             RangeExtent::Before(end) if end <= key.max("\0") => {
                 return Err(format!(
                     "the range is empty; give an end that sorts after {}",

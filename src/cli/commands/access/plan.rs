@@ -108,7 +108,9 @@ pub(super) fn plan(
     Ok(changes)
 }
 
-/// Returns the changes that make `current_roles` match the roles in the policy file, as two lists: those that add access, and those that remove access. Executing the additions first ensures that no user briefly loses access that it has both before and after.
+/// Returns the changes that make `current_roles` match the roles in the policy file, as two lists:
+/// those that add access, and those that remove access. Executing the additions first ensures that
+/// no user briefly loses access that it has both before and after.
 pub(super) fn plan_role_changes(
     policy: &AuthPolicy,
     current_roles: &BTreeMap<String, Vec<RolePermission>>,

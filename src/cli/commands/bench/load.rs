@@ -37,7 +37,8 @@ pub(super) enum BenchWorkload {
 
 /// Why a benchmark stops before its duration is over.
 pub(super) enum BenchStopReason {
-    /// The benchmark has used half of the memory, disk space or quota that was free at its start. It stops there so that it does not fill up the cluster.
+    /// The benchmark has used half of the memory, disk space or quota that was free at its start.
+    /// It stops there so that it does not fill up the cluster.
     Memory,
     Signal(i32),
     /// A call failed with an error that later calls would get too.
@@ -51,11 +52,15 @@ pub(super) struct BenchLoad {
     keys: u64,
     value: Bytes,
     random: RandomState,
-    /// How many more bytes the benchmark's puts may add to the store before the benchmark stops. Each put subtracts its estimated size. Polling the cluster's free space is not enough, because large values could fill the store between two polls.
+    /// How many more bytes the benchmark's puts may add to the store before the benchmark stops.
+    /// Each put subtracts its estimated size. Polling the cluster's free space is not enough,
+    /// because large values could fill the store between two polls.
     remaining_bytes: AtomicU64,
-    /// When the first task began its measured calls. All threads count the duration and the `--rate` schedule from it.
+    /// When the first task began its measured calls. All threads count the duration and the
+    /// `--rate` schedule from it.
     started_at: OnceLock<Instant>,
-    /// Numbers the measured calls across all threads. A call's number determines its key, whether it is a put or a get in a mixed workload, and its start time under `--rate`.
+    /// Numbers the measured calls across all threads. A call's number determines its key, whether
+    /// it is a put or a get in a mixed workload, and its start time under `--rate`.
     started_call_count: AtomicU64,
     success_count: AtomicU64,
     stop: OnceLock<BenchStopReason>,

@@ -151,7 +151,8 @@ let free = HumanBytes(free_bytes);
 
         let mut signals = SignalReceiver::forwarded()?;
         let run = BenchRun { args, client, connector, load: Arc::clone(&load), free_bytes };
-        // On the first signal, stop making calls but still delete the benchmark's keys. On a second signal, exit without waiting for that delete.
+        // On the first signal, stop making calls but still delete the benchmark's keys. On a second
+        // signal, exit without waiting for that delete.
         let interrupted = async {
             load.stop(BenchStopReason::Signal(signals.next().await.as_raw()));
             note!("stopping, and removing the keys");

@@ -60,7 +60,9 @@ const CLUSTER_INDEPENDENT_ETCDCTL_VARS: [&str; 9] = [
 /// The environment variables that make gRPC libraries and HTTP clients connect through a proxy.
 const PROXY_VARS: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"];
 
-/// The endpoints and TLS files of the temporary cluster of `mokv dev -- COMMAND`. The child process that runs the cluster prints this as one line of JSON once the cluster is ready, and the parent passes it on to COMMAND in environment variables.
+/// The endpoints and TLS files of the temporary cluster of `mokv dev -- COMMAND`. The child process
+/// that runs the cluster prints this as one line of JSON once the cluster is ready, and the parent
+/// passes it on to COMMAND in environment variables.
 #[derive(Serialize, Deserialize)]
 pub(super) struct DevClusterAccess {
     endpoints: Vec<String>,
@@ -157,7 +159,9 @@ pub(super) async fn run(argv: &[OsString], keeper_flags: Vec<OsString>) -> Resul
     let keeper_code = keeper.wait().await.ok().and_then(|status| status.code());
     scratch::remove_abandoned(&std::env::temp_dir());
 
-    // `code` is `None` if the keeper (the child process that runs the cluster) failed to start the cluster, so the user's command never ran. The keeper has already printed the reason, so only pass on its exit code.
+    // `code` is `None` if the keeper (the child process that runs the cluster) failed to start the
+    // cluster, so the user's command never ran. The keeper has already printed the reason, so only
+    // pass on its exit code.
     Ok(code.or(keeper_code.filter(|code| *code != 0)).unwrap_or(CliExitCode::Failure as i32))
 }
 

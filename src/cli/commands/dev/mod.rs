@@ -95,7 +95,8 @@ pub(crate) struct DevArgs {
     tuning: DevTuningArgs,
 }
 
-/// Who uses the cluster of `mokv dev`: a person, or a command such as a test suite. This decides how much is printed, and how the cluster is stopped.
+/// Who uses the cluster of `mokv dev`: a person, or a command such as a test suite. This decides
+/// how much is printed, and how the cluster is stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DevClusterUse {
     /// A person uses the cluster, reads stderr and stops it with Ctrl-C.
@@ -106,7 +107,8 @@ enum DevClusterUse {
 }
 
 impl DevArgs {
-    /// Returns these arguments as flags for `mokv dev --keeper`, the child process that runs the cluster while the parent runs the user's command.
+    /// Returns these arguments as flags for `mokv dev --keeper`, the child process that runs the
+    /// cluster while the parent runs the user's command.
     fn flags(&self, tuning: DevTuning) -> Vec<OsString> {
         let numbers = [
             ("nodes", self.nodes),
@@ -253,7 +255,9 @@ async fn supervise(
         failure = monitor_nodes(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
     };
 
-    // Tell the tasks that run the servers to stop. None of them can miss this by being blocked on a full `events` channel, because the `select!` above has dropped the receiver. If the data is temporary, kill the servers instead of waiting for a graceful shutdown.
+    // Tell the tasks that run the servers to stop. None of them can miss this by being blocked on a
+    // full `events` channel, because the `select!` above has dropped the receiver. If the data is
+    // temporary, kill the servers instead of waiting for a graceful shutdown.
     let is_throw_away = purpose == DevClusterUse::Command { keeps_data: false };
     orders.send_replace(if is_throw_away { SupervisorOrder::Kill } else { SupervisorOrder::Stop });
     screen.show_stopping();

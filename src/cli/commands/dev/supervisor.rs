@@ -68,7 +68,8 @@ pub(crate) struct NodeEvent {
 pub(crate) enum NodeEventKind {
     /// The server responds to health checks with SERVING: it has a leader and has caught up.
     Ready,
-    /// The server's process exited although `mokv dev` did not stop it, and will be restarted after `pause`. `was_killed` is true if a signal ended it.
+    /// The server's process exited although `mokv dev` did not stop it, and will be restarted after
+    /// `pause`. `was_killed` is true if a signal ended it.
     Ended { description: String, was_killed: bool, pause: Duration },
 }
 

@@ -75,7 +75,9 @@ impl ImportedLeases {
         };
         self.calls.call_each(BTreeMap::from_iter(granted), check).await?;
 
-        // Test all entries, and not only the leases that were queried above. Another batch of the import, running concurrently, may already have marked a lease as ended, so it was not queried. The caller must still learn of it, to retry its write without that lease's keys.
+        // Test all entries, and not only the leases that were queried above. Another batch of the
+        // import, running concurrently, may already have marked a lease as ended, so it was not
+        // queried. The caller must still learn of it, to retry its write without that lease's keys.
         Ok(entries.any(|entry| self.lease_for(entry).is_none()))
     }
 }

@@ -28,13 +28,16 @@ use crate::cli::client::ClientConnector;
 use crate::cli::compression;
 use crate::cli::file::{MissingKeys, OldFileDecision, previous_of};
 
-/// If keys of the old export file are missing from the new export, at most this many are looked up in the cluster's history, to tell ordinary deletes from a cluster that has lost its data. Looking up all of them could take as long as the export itself.
+/// If keys of the old export file are missing from the new export, at most this many are looked up
+/// in the cluster's history, to tell ordinary deletes from a cluster that has lost its data.
+/// Looking up all of them could take as long as the export itself.
 const MAX_SAMPLE_KEYS: usize = 16;
 
 /// Where an export read its keys. This determines how to check whether the source has lost data.
 pub(super) enum ExportOrigin {
     Cluster(Box<ClientConnector>),
-    /// The keys came from a backup file or an archive whose last revision is this one. If the file being replaced has a higher revision, it holds data that this source lacks.
+    /// The keys came from a backup file or an archive whose last revision is this one. If the file
+    /// being replaced has a higher revision, it holds data that this source lacks.
     Backup(u64),
     /// An earlier state of an archive, which the user chose with `--at`. It is expected to lack the
     /// keys that were written later, so missing keys do not prove that data was lost.
@@ -45,20 +48,25 @@ pub(super) enum ExportOrigin {
 #[derive(Default)]
 pub(super) struct ExportedKeyHashes {
     hashes: Vec<u64>,
-    /// True if any exported key has no lease. An export with only leased keys, such as locks, suggests an emptied cluster or a wrong prefix.
+    /// True if any exported key has no lease. An export with only leased keys, such as locks,
+    /// suggests an emptied cluster or a wrong prefix.
     has_unleased: bool,
 }
 
 /// The result of comparing the keys in the old file with those of the new export.
 #[derive(Default)]
 struct OldExportComparison {
-    /// How many keys the old export file has, and how many of them the new export lacks. If it lacks most, the old file is renamed instead of overwritten.
+    /// How many keys the old export file has, and how many of them the new export lacks. If it
+    /// lacks most, the old file is renamed instead of overwritten.
     all: MissingKeys,
-    /// How many keys without a lease the old export file has, and how many of them the new export lacks. They are counted separately so that many recreated locks cannot hide the loss of a few permanent keys.
+    /// How many keys without a lease the old export file has, and how many of them the new export
+    /// lacks. They are counted separately so that many recreated locks cannot hide the loss of a
+    /// few permanent keys.
     unleased: MissingKeys,
     /// The number of old keys without a lease that do not have the prefix of the new export.
     outside_prefix_count: u64,
-    /// The highest `mod_revision` in the old export file. All keys of that file existed at this revision, so a source that disagrees with that, or ends before it, has lost data.
+    /// The highest `mod_revision` in the old export file. All keys of that file existed at this
+    /// revision, so a source that disagrees with that, or ends before it, has lost data.
     max_revision: u64,
     /// The most recently written keys that are missing from the new export, with their revisions.
     /// Only keys with the prefix and without a lease are included. The newest are sampled because a
@@ -116,7 +124,9 @@ pub(super) fn is_backup(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| BackupLabel::read(file).is_ok())
 }
 
-/// Decides whether the existing export file `old` may be overwritten, or must be renamed because the new export lacks most of its keys. `previous` opens `FILE.previous`, the file that an earlier export has renamed for that reason, if there is one.
+/// Decides whether the existing export file `old` may be overwritten, or must be renamed because
+/// the new export lacks most of its keys. `previous` opens `FILE.previous`, the file that an
+/// earlier export has renamed for that reason, if there is one.
 fn check_old_lines<R: Read>(
     old: R,
     previous: impl FnOnce() -> Option<R>,
@@ -126,14 +136,20 @@ fn check_old_lines<R: Read>(
 ) -> io::Result<OldFileDecision> {
     let (comparison, invalid_line_count) = OldExportComparison::read(old, new, prefix)?;
 
-    // Lines of the old file that cannot be parsed may be keys in another format, such as Consul's, so it is unknown whether the new export has them. Preserve the old file if the new export is empty or has only keys with a lease, which suggests an emptied cluster or a wrong prefix.
+    // Lines of the old file that cannot be parsed may be keys in another format, such as Consul's,
+    // so it is unknown whether the new export has them. Preserve the old file if the new export is
+    // empty or has only keys with a lease, which suggests an emptied cluster or a wrong prefix.
     if invalid_line_count > 0 && !new.has_unleased {
         let which = if new.hashes.is_empty() { "" } else { " without a lease" };
         let reason = format!("the new export has no keys{which}; check the prefix and the cluster");
         return Ok(OldFileDecision::Keep(reason));
     }
 
-    // If the new export lacks most keys of the old file, the caller warns and renames the old file to `FILE.previous`, replacing any file of that name. Keys with a lease, such as locks, come and go, so they can cause this on every run. If they are the only cause, skip the warning and the rename when `FILE.previous` holds permanent keys that are mostly missing now: it may be their last copy.
+    // If the new export lacks most keys of the old file, the caller warns and renames the old file
+    // to `FILE.previous`, replacing any file of that name. Keys with a lease, such as locks, come
+    // and go, so they can cause this on every run. If they are the only cause, skip the warning and
+    // the rename when `FILE.previous` holds permanent keys that are mostly missing now: it may be
+    // their last copy.
     let has_lost_unleased_keys = |file| {
         OldExportComparison::read(file, new, prefix)
             .is_ok_and(|(found, _)| found.unleased.is_most())
@@ -145,7 +161,8 @@ fn check_old_lines<R: Read>(
 }
 
 impl OldExportComparison {
-    /// Counts the keys of the old export `file` that the new export lacks. Also returns the number of lines in `file` that could not be parsed.
+    /// Counts the keys of the old export `file` that the new export lacks. Also returns the number
+    /// of lines in `file` that could not be parsed.
     fn read(
         file: impl Read,
         new: &ExportedKeyHashes,
@@ -189,7 +206,10 @@ impl OldExportComparison {
         Some(format!("the new export lacks {missing} of its {all} keys{which}"))
     }
 
-    /// Returns a message if the old export file holds data that was lost rather than deleted, so that the file must be kept permanently. That is the case if the new export lacks most of its keys without a lease, and either `--prefix` excludes them, or the cluster or backup being exported no longer has the history in which they were written.
+    /// Returns a message if the old export file holds data that was lost rather than deleted, so
+    /// that the file must be kept permanently. That is the case if the new export lacks most of its
+    /// keys without a lease, and either `--prefix` excludes them, or the cluster or backup being
+    /// exported no longer has the history in which they were written.
     fn proof_of_loss(&self, origin: &ExportOrigin) -> Option<String> {
         if !self.unleased.is_most() {
             return None;
@@ -211,7 +231,10 @@ impl OldExportComparison {
         }
     }
 
-    /// Returns whether the cluster was rebuilt or restored to a state from before the old export file was written. For a sample of the missing keys, it checks whether the cluster's history agrees that the key existed at the file's highest revision. An error that says nothing about the history, such as an outage, yields false.
+    /// Returns whether the cluster was rebuilt or restored to a state from before the old export
+    /// file was written. For a sample of the missing keys, it checks whether the cluster's history
+    /// agrees that the key existed at the file's highest revision. An error that says nothing about
+    /// the history, such as an outage, yields false.
     fn detect_rollback(&self, connector: &ClientConnector) -> bool {
         let is_lost = async |client: &Client, key: &Bytes| {
             let mut mirror = client.mirror(key).after(self.max_revision, [key.clone()]);

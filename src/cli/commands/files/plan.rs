@@ -23,11 +23,14 @@ pub(super) const DELETE: &str = "delete";
 /// The difference between the files and the keys.
 #[derive(Default)]
 pub(super) struct PushPlan {
-    /// The writes that make the keys match the files: first the puts of new and changed files, then with `--prune` the deletes of keys that have no file.
+    /// The writes that make the keys match the files: first the puts of new and changed files, then
+    /// with `--prune` the deletes of keys that have no file.
     pub(super) changes: Vec<FileChange>,
     /// The keys whose values already equal their files.
     pub(super) unchanged_keys: Vec<Bytes>,
-    /// The existing keys that the push leaves in place although they clash with a pushed file, such as the key `db` and the file `db/host`. The push warns about them, because `mokv pull` cannot make one path both a file and a folder.
+    /// The existing keys that the push leaves in place although they clash with a pushed file, such
+    /// as the key `db` and the file `db/host`. The push warns about them, because `mokv pull`
+    /// cannot make one path both a file and a folder.
     pub(super) clashing_keys: Vec<Bytes>,
 }
 
@@ -37,9 +40,11 @@ pub(super) struct FileChange {
     pub(super) key: Bytes,
     /// `None` deletes the key.
     pub(super) value: Option<Bytes>,
-    /// The key's `mod_revision` when the push read it, or 0 if the key did not exist. The transaction compares it, so that it does not overwrite another client's later write.
+    /// The key's `mod_revision` when the push read it, or 0 if the key did not exist. The
+    /// transaction compares it, so that it does not overwrite another client's later write.
     revision: u64,
-    /// True if the change creates the key or makes its value longer. If the storage quota of the prefix is full, `mokv push --split` writes such changes last, after those that free space.
+    /// True if the change creates the key or makes its value longer. If the storage quota of the
+    /// prefix is full, `mokv push --split` writes such changes last, after those that free space.
     pub(super) grows: bool,
 }
 
@@ -48,7 +53,8 @@ pub(super) struct FileChange {
 #[derive(Debug)]
 pub(super) struct LeasedKeyError(pub(super) Bytes);
 
-/// The reason why `mokv push --prune` refuses to delete the keys that have no file: the deletes look like an accident. The user can allow them with a large enough `--max-delete`.
+/// The reason why `mokv push --prune` refuses to delete the keys that have no file: the deletes
+/// look like an accident. The user can allow them with a large enough `--max-delete`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ExcessivePrune {
     /// The prune deletes more keys than `--max-delete`, whose value this holds.
@@ -92,7 +98,9 @@ impl PushPlan {
             }
         }
 
-        // The keys left in `stored` have no file, so `--prune` deletes them. Spare those that `mokv push` cannot have written, because they belong to other programs: a key that has a lease, is not a valid file path, or has a path component that begins with a dot.
+        // The keys left in `stored` have no file, so `--prune` deletes them. Spare those that
+        // `mokv push` cannot have written, because they belong to other programs: a key that has a
+        // lease, is not a valid file path, or has a path component that begins with a dot.
         stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
         for (path, pair) in stored {
             let key = pair.key.clone();
@@ -112,9 +120,12 @@ impl PushPlan {
         Ok(plan)
     }
 
-    /// Returns why `mokv push --prune` must refuse to delete the keys `deletes`, or `None` if it may. `deletes` includes the keys that this push has already deleted before a retry.
+    /// Returns why `mokv push --prune` must refuse to delete the keys `deletes`, or `None` if it
+    /// may. `deletes` includes the keys that this push has already deleted before a retry.
     ///
-    /// `limit` is the value of `--max-delete`. Without it, deleting several keys is refused if one is below an empty folder, or if they are over half of the existing keys. Keys that `--prune` never deletes, such as locks, do not count as existing.
+    /// `limit` is the value of `--max-delete`. Without it, deleting several keys is refused if one
+    /// is below an empty folder, or if they are over half of the existing keys. Keys that `--prune`
+    /// never deletes, such as locks, do not count as existing.
     pub(super) fn check_prune(
         &self,
         deletes: &BTreeSet<&Bytes>,

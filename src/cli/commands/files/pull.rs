@@ -55,7 +55,9 @@ const SLOW_COMMAND_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// The permissions of the files without `--mode`.
 const DEFAULT_MODE: u32 = 0o600;
-/// The warning text for a key whose file disappears because the key has since been attached to a lease. `mokv pull` leaves out leased keys by design, so this does not make it exit with a failure, as skipping a key with an invalid path does.
+/// The warning text for a key whose file disappears because the key has since been attached to a
+/// lease. `mokv pull` leaves out leased keys by design, so this does not make it exit with a
+/// failure, as skipping a key with an invalid path does.
 const LEASED_REASON: &str = "it now has a lease";
 
 const HELP: &str = "\
@@ -104,7 +106,10 @@ pub(crate) struct PullArgs {
 }
 
 impl PullArgs {
-    /// Returns the client's `Mirror`, which reads and follows the keys below the prefix. If an earlier `mokv pull` of the same prefix has saved its cluster id, revision and keys as `last`, the `Mirror` checks the cluster against them. A restarted pull thus detects a cluster that has lost its data, instead of replacing the files with what is left.
+    /// Returns the client's `Mirror`, which reads and follows the keys below the prefix. If an
+    /// earlier `mokv pull` of the same prefix has saved its cluster id, revision and keys as
+    /// `last`, the `Mirror` checks the cluster against them. A restarted pull thus detects a
+    /// cluster that has lost its data, instead of replacing the files with what is left.
     fn mirror(&self, client: &Client, last: Option<PullRecord>) -> Mirror {
         let mirror = client.mirror(Keys::prefix(&self.prefix.0));
         let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
@@ -134,7 +139,10 @@ impl PullArgs {
         format!("`{advice} {prefix} {dir}`{rest}")
     }
 
-    /// Fails if the key prefix is a parent of the one that was last pulled into this directory, such as `app/` after `app/prod/`. That usually means that the shell variable in `app/$ENV` is unset. The pull would move every file into the subfolder `prod`, and add the files of all other environments.
+    /// Fails if the key prefix is a parent of the one that was last pulled into this directory,
+    /// such as `app/` after `app/prod/`. That usually means that the shell variable in `app/$ENV`
+    /// is unset. The pull would move every file into the subfolder `prod`, and add the files of all
+    /// other environments.
     fn check_prefix(&self, last: &PullRecord) -> Result<(), CliError> {
         let last = &last.prefix.0;
         let prefix = &self.prefix.0;
@@ -162,9 +170,13 @@ struct DirectoryPuller<'a> {
     args: &'a PullArgs,
     target: PullDirectory,
     signals: SignalReceiver,
-    /// The keys that the latest update left out, for example because they are not valid file paths, each with the reason. They are remembered so that `--watch` does not repeat their warnings on every update.
+    /// The keys that the latest update left out, for example because they are not valid file paths,
+    /// each with the reason. They are remembered so that `--watch` does not repeat their warnings
+    /// on every update.
     skipped: BTreeMap<Bytes, String>,
-    /// The cluster errors that were already printed since the cluster last responded, at most one of each kind, and the most recent last. `--watch` uses them to avoid repeating a warning throughout an outage.
+    /// The cluster errors that were already printed since the cluster last responded, at most one
+    /// of each kind, and the most recent last. `--watch` uses them to avoid repeating a warning
+    /// throughout an outage.
     reported_errors: Vec<Error>,
     /// True if the JSON line for the last switch could not be printed. Without `--watch`, the pull
     /// then exits with a failure after running the command.
@@ -176,7 +188,8 @@ enum PullFailure {
     Error(CliError),
     /// The command has failed with this code.
     Command(i32),
-    /// The pull must exit with this code, and is not retried even with `--watch`. For example, it received a signal, or the user's command could not be started.
+    /// The pull must exit with this code, and is not retried even with `--watch`. For example, it
+    /// received a signal, or the user's command could not be started.
     Fatal(i32),
 }
 
@@ -190,16 +203,20 @@ impl<E: Into<CliError>> From<E> for PullFailure {
 /// the command).
 #[derive(Clone, Copy)]
 struct RetrySchedule {
-    /// When `--watch` next retries writing the files and running the user's command, or `None` if the last attempt succeeded.
+    /// When `--watch` next retries writing the files and running the user's command, or `None` if
+    /// the last attempt succeeded.
     at: Option<Instant>,
-    /// How long to wait before retrying if the next attempt fails. It doubles with each failure, up to `MAX_BACKOFF`.
+    /// How long to wait before retrying if the next attempt fails. It doubles with each failure, up
+    /// to `MAX_BACKOFF`.
     backoff: Duration,
 }
 
 impl RetrySchedule {
     const NONE: RetrySchedule = RetrySchedule { at: None, backoff: INITIAL_BACKOFF };
 
-    /// Returns the retry schedule after an attempt to write the files and run the user's command, whose result is `round`. A success clears the schedule, and a failure schedules a retry and doubles the backoff. A `PullFailure::Fatal` is returned instead, and ends the pull.
+    /// Returns the retry schedule after an attempt to write the files and run the user's command,
+    /// whose result is `round`. A success clears the schedule, and a failure schedules a retry and
+    /// doubles the backoff. A `PullFailure::Fatal` is returned instead, and ends the pull.
     fn after_round(self, round: Result<(), PullFailure>) -> Result<RetrySchedule, PullFailure> {
         match round {
             Ok(()) => return Ok(RetrySchedule::NONE),
@@ -308,7 +325,11 @@ impl DirectoryPuller<'_> {
         let mut retry = RetrySchedule::NONE;
 
         loop {
-            // The pull saves the cluster id and revision on disk, so that a later pull can detect a cluster that has lost data. If the cluster was replaced or restored and this pull follows it again, those saved values are outdated, and the next pull would report a loss again. So clear `last_files`, which forces a call of `switch_and_run` that saves the new values even if no file has changed.
+            // The pull saves the cluster id and revision on disk, so that a later pull can detect a
+            // cluster that has lost data. If the cluster was replaced or restored and this pull
+            // follows it again, those saved values are outdated, and the next pull would report a
+            // loss again. So clear `last_files`, which forces a call of `switch_and_run` that saves
+            // the new values even if no file has changed.
             let has_resumed =
                 cache.error().is_none() && self.reported_errors.iter().any(Error::is_gone_back);
             let origin = PullOrigin { cluster_id: cache.cluster_id(), revision: cache.revision() };
@@ -326,7 +347,10 @@ impl DirectoryPuller<'_> {
                 note!("following the cluster again");
             }
 
-            // This loop runs on every change below the prefix, including changes of leased keys such as locks, which never become files. Act at once only if the files differ. Otherwise each such change would rerun a failed user command before its backoff is over.
+            // This loop runs on every change below the prefix, including changes of leased keys
+            // such as locks, which never become files. Act at once only if the files differ.
+            // Otherwise each such change would rerun a failed user command before its backoff is
+            // over.
             let files = self.select_files(cache.pairs());
             if last_files.as_ref() != Some(&files) {
                 retry =
@@ -353,7 +377,9 @@ impl DirectoryPuller<'_> {
                 }
                 self.report_error(&error);
 
-                // An earlier `mokv pull` may have updated the files, and then ended before the user's command (typically a reload) succeeded. That command does not need the cluster, so run it now instead of after the outage.
+                // An earlier `mokv pull` may have updated the files, and then ended before the
+                // user's command (typically a reload) succeeded. That command does not need the
+                // cluster, so run it now instead of after the outage.
                 if retry.at.is_none() || retry.is_due() {
                     retry = retry.after_round(self.run_command().await)?;
                 }
@@ -429,7 +455,8 @@ impl DirectoryPuller<'_> {
         if !has_switched {
             note!("{dir} is up to date");
         } else if self.args.client.output == Some(OutputFormat::Json) {
-            // The files were replaced, so the user's command (typically a reload) must run even if printing fails. Remember the failure for the exit code instead of returning it.
+            // The files were replaced, so the user's command (typically a reload) must run even if
+            // printing fails. Remember the failure for the exit code instead of returning it.
             let line = json!({"revision": origin.revision, "files": files.len()});
             let printed = CliExitCode::report(print_with(|out| out.json(&line)));
             self.has_lost_output = printed != CliExitCode::Success;
@@ -444,7 +471,9 @@ impl DirectoryPuller<'_> {
         result
     }
 
-    /// Runs the command that the user gave after `--`, typically to reload a program. Does nothing if it has already succeeded for the current files, so that an unchanged configuration causes no reload.
+    /// Runs the command that the user gave after `--`, typically to reload a program. Does nothing
+    /// if it has already succeeded for the current files, so that an unchanged configuration causes
+    /// no reload.
     async fn run_command(&mut self) -> Result<(), PullFailure> {
         let Some((program, arguments)) = self.args.command.split_first() else { return Ok(()) };
         let Some(done_marker) = self.target.missing_done_marker()? else { return Ok(()) };

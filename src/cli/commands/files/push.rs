@@ -106,7 +106,9 @@ pub(crate) struct PushArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PushTxnMode {
     Write,
-    /// Only tests whether the servers accept a transaction of this size. Its first compare is replaced by one that always fails, so the servers check their request limits but write nothing.
+    /// Only tests whether the servers accept a transaction of this size. Its first compare is
+    /// replaced by one that always fails, so the servers check their request limits but write
+    /// nothing.
     Probe,
 }
 
@@ -116,7 +118,8 @@ enum PushTxnOutcome {
     /// The transaction was applied. If it was only meant to test the size, as in a dry run, it is
     /// within the servers' limits.
     Accepted,
-    /// Another client has changed a compared key, or the response was lost. The push must read the keys again, and recompute which puts and deletes are needed.
+    /// Another client has changed a compared key, or the response was lost. The push must read the
+    /// keys again, and recompute which puts and deletes are needed.
     Outdated,
     /// The transaction exceeds the servers' limits. Nothing was written.
     TooLarge,
@@ -127,13 +130,17 @@ struct DirectoryPusher<'a> {
     args: &'a PushArgs,
     source: PushDirectory,
     client: Client,
-    /// The keys that this push has written so far, each with the word that its output shows for it: `create`, `update` or `delete`. They are printed even if the push fails later.
+    /// The keys that this push has written so far, each with the word that its output shows for it:
+    /// `create`, `update` or `delete`. They are printed even if the push fails later.
     applied_changes: RefCell<BTreeMap<Bytes, &'static str>>,
     /// The changes that were sent without a response, and may or may not have been applied.
     unconfirmed_changes: RefCell<Vec<FileChange>>,
-    /// The error message of the last transaction whose response was lost. It is shown to the user if the push ends without learning whether that transaction was applied.
+    /// The error message of the last transaction whose response was lost. It is shown to the user
+    /// if the push ends without learning whether that transaction was applied.
     unconfirmed_error: RefCell<String>,
-    /// The revision at which the push read the keys before the first transaction whose response was lost. If that transaction turns out to have been applied, its exact revision is unknown, so the suggested `mokv undo` command reverts everything after this one.
+    /// The revision at which the push read the keys before the first transaction whose response was
+    /// lost. If that transaction turns out to have been applied, its exact revision is unknown, so
+    /// the suggested `mokv undo` command reverts everything after this one.
     unconfirmed_base: Option<u64>,
     /// The range of revisions that contains all applied changes, for the printed undo command.
     written_range: Cell<Option<UndoRange>>,
@@ -207,7 +214,9 @@ impl PushArgs {
 }
 
 impl DirectoryPusher<'_> {
-    /// Reads the keys below the prefix, and writes the puts and deletes that make them equal to the files. Starts over, up to `MAX_ATTEMPTS` times in all, if another client writes concurrently or a response is lost.
+    /// Reads the keys below the prefix, and writes the puts and deletes that make them equal to the
+    /// files. Starts over, up to `MAX_ATTEMPTS` times in all, if another client writes concurrently
+    /// or a response is lost.
     async fn push_until_equal(&mut self) -> Result<(), CliError> {
         let mut conflicted_changes = Vec::new();
         for attempt in 0..MAX_ATTEMPTS {
@@ -222,7 +231,9 @@ impl DirectoryPusher<'_> {
                 }
             }
 
-            // Resolve the writes whose response was lost in an earlier iteration. If the keys that were just read show that such a write is no longer needed, count it as applied, so that it appears in the output and in the suggested `mokv undo` command.
+            // Resolve the writes whose response was lost in an earlier iteration. If the keys that
+            // were just read show that such a write is no longer needed, count it as applied, so
+            // that it appears in the output and in the suggested `mokv undo` command.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
             let applied = self
                 .unconfirmed_changes
@@ -241,14 +252,20 @@ impl DirectoryPusher<'_> {
                 return Ok(());
             }
 
-            // Normally the transaction fails if any key below the prefix was written since the read, so that two concurrent pushes cannot mix their files. But if the needed writes are the same as in the last failed attempt, that attempt conflicted only with unrelated keys, such as locks, which could fail every retry. Then compare only the keys that this push writes. Do the same if the prefix has too many keys to compare.
+            // Normally the transaction fails if any key below the prefix was written since the
+            // read, so that two concurrent pushes cannot mix their files. But if the needed writes
+            // are the same as in the last failed attempt, that attempt conflicted only with
+            // unrelated keys, such as locks, which could fail every retry. Then compare only the
+            // keys that this push writes. Do the same if the prefix has too many keys to compare.
             let guards = if *changes == conflicted_changes || stored.len() > MAX_GUARDED_KEYS {
                 Vec::new()
             } else {
                 self.prefix_guards(&plan, revision)
             };
 
-            // If an earlier transaction got no response, the network may be too slow to carry a large one within the timeout. With `--split`, go straight to several smaller transactions.
+            // If an earlier transaction got no response, the network may be too slow to carry a
+            // large one within the timeout. With `--split`, go straight to several smaller
+            // transactions.
             let is_large = total_bytes(changes) > MAX_BATCH_BYTES;
             let outcome = if self.args.split && is_large && self.unconfirmed_base.is_some() {
                 Ok(PushTxnOutcome::TooLarge)
@@ -296,9 +313,12 @@ impl DirectoryPusher<'_> {
         })
     }
 
-    /// Returns compares that fail if another client has changed keys below the prefix since `revision`, so that two concurrent pushes cannot mix their files. They are sorted by importance, because a transaction near the servers' limits includes only the first ones.
+    /// Returns compares that fail if another client has changed keys below the prefix since
+    /// `revision`, so that two concurrent pushes cannot mix their files. They are sorted by
+    /// importance, because a transaction near the servers' limits includes only the first ones.
     ///
-    /// The first compare covers the whole prefix. It detects every put, but no delete. So each key that this push writes gets its own compare, and so do as many unchanged keys as fit.
+    /// The first compare covers the whole prefix. It detects every put, but no delete. So each key
+    /// that this push writes gets its own compare, and so do as many unchanged keys as fit.
     fn prefix_guards(&self, plan: &PushPlan, revision: u64) -> Vec<Compare> {
         let mut guards = vec![unwritten_since(Keys::prefix(&self.args.prefix.0), revision)];
         guards.extend(plan.changes.iter().map(FileChange::guard));
@@ -369,7 +389,8 @@ impl DirectoryPusher<'_> {
             .extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
     }
 
-    /// Records that this push wrote within the revisions `base + 1..=until`. The suggested `mokv undo` command covers all revisions that are recorded here.
+    /// Records that this push wrote within the revisions `base + 1..=until`. The suggested
+    /// `mokv undo` command covers all revisions that are recorded here.
     fn record_revisions(&self, base: u64, until: u64) {
         let new = UndoRange { base, until: Some(until), timeline: None };
         let old = self.written_range.get().unwrap_or(new);
@@ -380,9 +401,14 @@ impl DirectoryPusher<'_> {
         }));
     }
 
-    /// Writes `changes` in several transactions, because a single one was too large or exceeded a quota. Fails if the user did not pass `--split`, or if one file alone is too large. Returns true if all changes were applied, and false if the caller must read the keys again and retry, as after a conflict or a lost response.
+    /// Writes `changes` in several transactions, because a single one was too large or exceeded a
+    /// quota. Fails if the user did not pass `--split`, or if one file alone is too large. Returns
+    /// true if all changes were applied, and false if the caller must read the keys again and
+    /// retry, as after a conflict or a lost response.
     async fn write_split(&mut self, changes: &[FileChange]) -> Result<bool, CliError> {
-        // Before any write, send the largest file alone in a transaction whose compare always fails. If the servers reject even that as too large, splitting cannot help, and the push would stop halfway.
+        // Before any write, send the largest file alone in a transaction whose compare always
+        // fails. If the servers reject even that as too large, splitting cannot help, and the push
+        // would stop halfway.
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
         if let PushTxnOutcome::TooLarge =
@@ -440,7 +466,9 @@ impl DirectoryPusher<'_> {
         Ok(if is_outdated.get() { PushTxnOutcome::Outdated } else { PushTxnOutcome::Accepted })
     }
 
-    /// Writes `changes` in one transaction. Adds them to `applied_changes` on success, or to `unconfirmed_changes` if the response is lost. With `--dry-run`, writes nothing, and only tests whether the servers would accept the size of a large transaction.
+    /// Writes `changes` in one transaction. Adds them to `applied_changes` on success, or to
+    /// `unconfirmed_changes` if the response is lost. With `--dry-run`, writes nothing, and only
+    /// tests whether the servers would accept the size of a large transaction.
     async fn write_at_once(
         &self,
         changes: &[FileChange],
@@ -469,7 +497,11 @@ impl DirectoryPusher<'_> {
         }
     }
 
-    /// Sends `changes` in one transaction, and returns `TooLarge` if no form of it fits the servers' request limits. It first tries a plain transaction, and then one that spreads the operations over nested transactions, to stay below the limit on operations per transaction. Both forms are tried with the compares in `guards`, if there are any, and then with only one compare for each written key.
+    /// Sends `changes` in one transaction, and returns `TooLarge` if no form of it fits the
+    /// servers' request limits. It first tries a plain transaction, and then one that spreads the
+    /// operations over nested transactions, to stay below the limit on operations per transaction.
+    /// Both forms are tried with the compares in `guards`, if there are any, and then with only one
+    /// compare for each written key.
     async fn send(
         &self,
         changes: &[FileChange],

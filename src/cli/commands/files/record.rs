@@ -35,13 +35,17 @@ pub(super) struct PullOrigin {
     pub(super) revision: u64,
 }
 
-/// What the last `mokv pull` saved on disk: the keys that it wrote as files, and the cluster id and revision at which it read them. The next pull uses it to detect a cluster that has lost its data, and then leaves the files alone.
+/// What the last `mokv pull` saved on disk: the keys that it wrote as files, and the cluster id and
+/// revision at which it read them. The next pull uses it to detect a cluster that has lost its
+/// data, and then leaves the files alone.
 #[derive(Debug)]
 pub(super) struct PullRecord {
     pub(super) origin: PullOrigin,
     pub(super) prefix: DirPrefix,
     pub(super) keys: Vec<Bytes>,
-    /// True if a later pull found that the cluster was rebuilt or restored, and lacks most of `keys`. This is saved because the evidence can disappear: a rebuilt etcd keeps its cluster id, and may compact the saved revision.
+    /// True if a later pull found that the cluster was rebuilt or restored, and lacks most of
+    /// `keys`. This is saved because the evidence can disappear: a rebuilt etcd keeps its cluster
+    /// id, and may compact the saved revision.
     pub(super) is_rolled_back: bool,
 }
 
@@ -54,7 +58,9 @@ impl PullRecord {
         Some(record)
     }
 
-    /// Saves the cluster id, the revision, the prefix and the file paths of this pull in `state_dir`, so that the next pull can detect a cluster that has lost its data. Removes the marker file of any such loss that was detected earlier.
+    /// Saves the cluster id, the revision, the prefix and the file paths of this pull in
+    /// `state_dir`, so that the next pull can detect a cluster that has lost its data. Removes the
+    /// marker file of any such loss that was detected earlier.
     pub(super) fn write(
         state_dir: &Path,
         origin: PullOrigin,
@@ -72,7 +78,9 @@ impl PullRecord {
         }
     }
 
-    /// Creates a marker file which says that the cluster has lost most of the pulled keys. Later pulls then keep protecting the files, even if the cluster's history no longer shows the loss.
+    /// Creates a marker file which says that the cluster has lost most of the pulled keys. Later
+    /// pulls then keep protecting the files, even if the cluster's history no longer shows the
+    /// loss.
     pub(super) fn write_rolled_back(state_dir: &Path) -> io::Result<()> {
         overwrite(&state_dir.join(ROLLED_BACK_FILE), &[])
     }

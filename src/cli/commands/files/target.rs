@@ -48,25 +48,31 @@ const MAX_INDIVIDUAL_SYNCS: usize = 100;
 /// The setgid mode bit. New files in a folder with this bit inherit the folder's group.
 const SET_GROUP_ID: u32 = 0o2000;
 const STATE_DIR_SUFFIX: &str = ".mokv";
-/// The temporary name of the symbolic link to a new set of files. The link is then renamed over the user's directory path, which switches all files at once.
+/// The temporary name of the symbolic link to a new set of files. The link is then renamed over the
+/// user's directory path, which switches all files at once.
 const NEXT_LINK: &str = "link";
-/// The name that a folder of outdated files gets just before it is deleted. A program that still uses the old path then gets an error, instead of seeing a half-deleted folder.
+/// The name that a folder of outdated files gets just before it is deleted. A program that still
+/// uses the old path then gets an error, instead of seeing a half-deleted folder.
 const TRASH_DIR: &str = "old";
 
 /// The directory that a pull writes, locked against other pulls.
 pub(super) struct PullDirectory {
-    /// The directory path that the user passed to `mokv pull`. It becomes a symbolic link to the folder with the current files, so that all files can be replaced at once.
+    /// The directory path that the user passed to `mokv pull`. It becomes a symbolic link to the
+    /// folder with the current files, so that all files can be replaced at once.
     link: PathBuf,
     /// The hidden sibling directory that holds the generations (the numbered sets of files).
     state_dir: PathBuf,
-    /// An open handle of `state_dir`. It holds the file lock that keeps a second `mokv pull` from writing the same directory.
+    /// An open handle of `state_dir`. It holds the file lock that keeps a second `mokv pull` from
+    /// writing the same directory.
     state_dir_handle: File,
-    /// The permission bits of the pulled files, from `--mode`. The modes of their folders are derived from it.
+    /// The permission bits of the pulled files, from `--mode`. The modes of their folders are
+    /// derived from it.
     file_mode: u32,
     /// The number of the generation (the folder of files) that the link pointed to before. The
     /// cleanup keeps it for programs that are still reading it.
     previous_generation: u64,
-    /// The outdated files and folders in `state_dir` that the last call of `clean` failed to delete. They are remembered so that each gets only one warning.
+    /// The outdated files and folders in `state_dir` that the last call of `clean` failed to
+    /// delete. They are remembered so that each gets only one warning.
     unremovable: BTreeSet<PathBuf>,
 }
 
@@ -75,7 +81,8 @@ impl PullDirectory {
     pub(super) fn open(dir: &Path, file_mode: u32) -> Result<PullDirectory, CliError> {
         let name = dir.file_name().ok_or_else(|| unusable_error(dir, "it cannot become a link"))?;
 
-        // Remove any trailing slash. The path will be a symbolic link, and with a trailing slash, system calls would act on the folder that it points to instead of on the link.
+        // Remove any trailing slash. The path will be a symbolic link, and with a trailing slash,
+        // system calls would act on the folder that it points to instead of on the link.
         let link = dir.with_file_name(name);
         let state_dir = dir.with_file_name(OsString::from_iter([
             ".".as_ref(),
@@ -83,7 +90,9 @@ impl PullDirectory {
             STATE_DIR_SUFFIX.as_ref(),
         ]));
 
-        // Fail now if the pull may not replace the user's path, for example because it is a non-empty directory. Otherwise the hidden state directory would be created next to it for nothing.
+        // Fail now if the pull may not replace the user's path, for example because it is a
+        // non-empty directory. Otherwise the hidden state directory would be created next to it for
+        // nothing.
         current_generation(&link, &state_dir)?;
         if is_within_generation(&state_dir) {
             return Err(with_path(
@@ -108,7 +117,9 @@ impl PullDirectory {
     /// Returns false, and changes nothing, if the current generation already has these files. The
     /// caller should call [`PullDirectory::clean`] afterwards.
     pub(super) fn update(&mut self, files: &FileMap) -> Result<bool, CliError> {
-        // The hidden directory that holds the pulled files may have been deleted while `--watch` runs, as by a deployment that empties its parent. Create and lock it again, with its former Unix group, so that services in that group can still read the files.
+        // The hidden directory that holds the pulled files may have been deleted while `--watch`
+        // runs, as by a deployment that empties its parent. Create and lock it again, with its
+        // former Unix group, so that services in that group can still read the files.
         if !self.state_dir.exists() {
             let former = self
                 .state_dir_handle
@@ -127,7 +138,8 @@ impl PullDirectory {
             return Ok(false);
         }
 
-        // First delete what a killed `mokv pull` has left behind. Its incomplete folder takes disk space, and its temporary symbolic link would make creating the new one fail.
+        // First delete what a killed `mokv pull` has left behind. Its incomplete folder takes disk
+        // space, and its temporary symbolic link would make creating the new one fail.
         self.clean();
         if let Some(group) = group {
             self.set_inherited_group(group);
@@ -138,7 +150,8 @@ impl PullDirectory {
             self.switch(current, next).map_err(|error| with_path(&self.link, error))
         });
 
-        // If writing the files or switching the symbolic link failed, delete the new, unused folder to free its disk space.
+        // If writing the files or switching the symbolic link failed, delete the new, unused folder
+        // to free its disk space.
         switched.inspect_err(|_| self.clean())?;
         let group_has_access = self.file_mode & 0o070 != 0;
         if group_has_access && let Some(group) = group {
@@ -147,7 +160,10 @@ impl PullDirectory {
         Ok(true)
     }
 
-    /// Returns the path of a marker file if the user's command (typically a reload) has yet to succeed for the current files. The caller creates that file after the success, so that later pulls do not repeat the command. Returns `None` if the marker exists, or if no files have been pulled yet.
+    /// Returns the path of a marker file if the user's command (typically a reload) has yet to
+    /// succeed for the current files. The caller creates that file after the success, so that later
+    /// pulls do not repeat the command. Returns `None` if the marker exists, or if no files have
+    /// been pulled yet.
     pub(super) fn missing_done_marker(&self) -> Result<Option<PathBuf>, CliError> {
         let current = current_generation(&self.link, &self.state_dir)?;
         let marker = self.done_marker_path(current);
@@ -172,7 +188,9 @@ impl PullDirectory {
         self.warn_if_record_failed(PullRecord::write_rolled_back(&self.state_dir));
     }
 
-    /// Warns if the cluster id, revision and keys of this pull could not be saved, because the next pull needs them to detect a cluster that has lost its data. The pull does not fail, because the pulled files themselves are correct.
+    /// Warns if the cluster id, revision and keys of this pull could not be saved, because the next
+    /// pull needs them to detect a cluster that has lost its data. The pull does not fail, because
+    /// the pulled files themselves are correct.
     fn warn_if_record_failed(&self, written: io::Result<()>) {
         if let Err(error) = written {
             let problem = with_path(&self.state_dir, error);
@@ -188,7 +206,10 @@ impl PullDirectory {
         self.generation_path(number).with_extension("done")
     }
 
-    /// Returns the number that names the next folder of pulled files: the first after `current` for which neither a folder `N` nor a file `N.done` exists. `N.done` means that the user's command has succeeded for folder `N`, so a stale one would suppress the command for the new files.
+    /// Returns the number that names the next folder of pulled files: the first after `current` for
+    /// which neither a folder `N` nor a file `N.done` exists. `N.done` means that the user's
+    /// command has succeeded for folder `N`, so a stale one would suppress the command for the new
+    /// files.
     fn next_free_number(&self, current: u64) -> u64 {
         let exists = |path: PathBuf| path.symlink_metadata().is_ok();
         let mut number = current + 1;
@@ -205,7 +226,10 @@ impl PullDirectory {
         let link = self.link.symlink_metadata().ok()?;
         let group = self.link.metadata().ok()?.gid();
 
-        // `self.link` is either still the operator's empty directory, whose group applies, or a symbolic link to the folder of current files. The link and that folder were created in the same directory, and so with the same group. If they differ now, the operator has run `chgrp` on the folder, and the next files must get that group too.
+        // `self.link` is either still the operator's empty directory, whose group applies, or a
+        // symbolic link to the folder of current files. The link and that folder were created in
+        // the same directory, and so with the same group. If they differ now, the operator has run
+        // `chgrp` on the folder, and the next files must get that group too.
         (link.is_dir() || link.gid() != group).then_some(group)
     }
 
@@ -234,7 +258,9 @@ impl PullDirectory {
         }
     }
 
-    /// Compares the pulled files on disk below `generation_dir/folder` with `files`, and returns their number. Returns `None` if any of them is not in `files`, or has different contents, mode or group. If the total equals `files.len()`, nothing needs to be written.
+    /// Compares the pulled files on disk below `generation_dir/folder` with `files`, and returns
+    /// their number. Returns `None` if any of them is not in `files`, or has different contents,
+    /// mode or group. If the total equals `files.len()`, nothing needs to be written.
     fn count_equal(
         &self,
         generation_dir: &Path,
@@ -260,7 +286,8 @@ impl PullDirectory {
         fs::read_dir(generation_dir.join(folder)).ok()?.map(|entry| count(entry.ok()?)).sum()
     }
 
-    /// Writes `files` into a new folder named `number`, and syncs it to disk. Programs do not see the files until `switch` points the symbolic link at that folder.
+    /// Writes `files` into a new folder named `number`, and syncs it to disk. Programs do not see
+    /// the files until `switch` points the symbolic link at that folder.
     fn write_generation(&self, number: u64, files: &FileMap) -> Result<(), CliError> {
         assert!(files.keys().all(|path| check_path(path).is_ok()), "a path leaves the directory");
         let generation_dir = self.generation_path(number);
@@ -288,7 +315,9 @@ impl PullDirectory {
         paths.try_for_each(|path| apply_at(path, &|path| File::open(path)?.sync_all()))
     }
 
-    /// Repoints the user's directory path, a symbolic link, from the folder numbered `current` to the folder numbered `number`. It uses an atomic rename, so programs see either all old files or all new ones.
+    /// Repoints the user's directory path, a symbolic link, from the folder numbered `current` to
+    /// the folder numbered `number`. It uses an atomic rename, so programs see either all old files
+    /// or all new ones.
     fn switch(&mut self, current: u64, number: u64) -> io::Result<()> {
         // The link is relative, so that it also works if the parent directory is mounted into a
         // container.
@@ -298,7 +327,8 @@ impl PullDirectory {
         set_folder_mode(&self.state_dir, self.file_mode)?;
         self.state_dir_handle.sync_all()?;
 
-        // On the first pull, the user's path may still be an empty directory. Remove it, because `rename` cannot replace a directory with a symbolic link.
+        // On the first pull, the user's path may still be an empty directory. Remove it, because
+        // `rename` cannot replace a directory with a symbolic link.
         if !self.link.is_symlink() && self.link.is_dir() {
             fs::remove_dir(&self.link)?;
         }
@@ -310,9 +340,14 @@ impl PullDirectory {
         File::open(directory_of(&self.link)).map_or(Ok(()), |parent| parent.sync_all())
     }
 
-    /// Deletes outdated folders of pulled files, and any temporary files of a killed pull. It keeps the current folder, the previous one for programs that are still reading it, and the bookkeeping files that the next pull needs. A failure causes only a warning, because no program reads what remains.
+    /// Deletes outdated folders of pulled files, and any temporary files of a killed pull. It keeps
+    /// the current folder, the previous one for programs that are still reading it, and the
+    /// bookkeeping files that the next pull needs. A failure causes only a warning, because no
+    /// program reads what remains.
     pub(super) fn clean(&mut self) {
-        // Skip the cleanup on either error. If the user's path is not a symbolic link that `mokv pull` made, the next `update` reports that. If `state_dir` is missing, there is nothing to delete, and `update` creates it again.
+        // Skip the cleanup on either error. If the user's path is not a symbolic link that
+        // `mokv pull` made, the next `update` reports that. If `state_dir` is missing, there is
+        // nothing to delete, and `update` creates it again.
         let Ok(current) = current_generation(&self.link, &self.state_dir) else { return };
         let Ok(entries) = fs::read_dir(&self.state_dir) else { return };
 
@@ -326,7 +361,8 @@ impl PullDirectory {
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let mut leftovers = Vec::from_iter(names.filter(|name| is_leftover(name)));
 
-        // Delete `TRASH_DIR` first. `remove` renames every other folder to that name before deleting it, which fails while a non-empty folder has the name.
+        // Delete `TRASH_DIR` first. `remove` renames every other folder to that name before
+        // deleting it, which fails while a non-empty folder has the name.
         leftovers.sort_by_key(|name| name != TRASH_DIR);
 
         let mut unremovable = BTreeSet::new();
@@ -346,7 +382,10 @@ impl PullDirectory {
     fn remove(&self, name: &str) -> Result<(), (PathBuf, io::Error)> {
         let mut path = self.state_dir.join(name);
         let removed = if path.is_dir() {
-            // Rename the folder before deleting it, so that a program that still reads these old files gets an error instead of seeing only some of them. On overlayfs, renaming fails if the folder is part of the container's image; it is then deleted under its own name.
+            // Rename the folder before deleting it, so that a program that still reads these old
+            // files gets an error instead of seeing only some of them. On overlayfs, renaming fails
+            // if the folder is part of the container's image; it is then deleted under its own
+            // name.
             let trash = self.state_dir.join(TRASH_DIR);
             if fs::rename(&path, &trash).is_ok() {
                 path = trash;
@@ -360,7 +399,8 @@ impl PullDirectory {
 }
 
 impl Drop for PullDirectory {
-    /// Removes the hidden directory that holds the pulled files if it is empty, so that a pull that never wrote any files leaves nothing behind.
+    /// Removes the hidden directory that holds the pulled files if it is empty, so that a pull that
+    /// never wrote any files leaves nothing behind.
     fn drop(&mut self) {
         let _not_empty = fs::remove_dir(&self.state_dir);
     }
@@ -411,7 +451,9 @@ fn is_within_generation(path: &Path) -> bool {
     real.is_some_and(|real| real.ancestors().any(|folder| is_generation(folder) == Some(true)))
 }
 
-/// Returns the number of the folder in `state_dir` that holds the current files, by reading the symbolic link `link`. Returns 0 if `link` is missing or an empty directory, as before the first pull. Fails for anything else, because a pull must not replace what it did not create.
+/// Returns the number of the folder in `state_dir` that holds the current files, by reading the
+/// symbolic link `link`. Returns 0 if `link` is missing or an empty directory, as before the first
+/// pull. Fails for anything else, because a pull must not replace what it did not create.
 fn current_generation(link: &Path, state_dir: &Path) -> Result<u64, CliError> {
     let failed = |error| with_path(link, error);
     let metadata = match link.symlink_metadata() {

@@ -14,7 +14,9 @@ use crate::backup::{FREEZE_MEMBER_ID, StoredCluster};
 use crate::cli::client::ClientArgs;
 use crate::cli::quoting::quote;
 
-/// Returns a message with a remedy for each problem that prevents migrating this etcd cluster to mökv, such as an alarm, a learner or a duplicate name. `listed` is etcd's `MemberList` response, and `stored` has the members and alarms in its database file.
+/// Returns a message with a remedy for each problem that prevents migrating this etcd cluster to
+/// mökv, such as an alarm, a learner or a duplicate name. `listed` is etcd's `MemberList` response,
+/// and `stored` has the members and alarms in its database file.
 pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArgs) -> Vec<String> {
     let mut blockers = Vec::from_iter(
         stored.alarms.iter().filter_map(|alarm| describe_other_alarm(*alarm, client)),
@@ -44,7 +46,9 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
         )
     }));
 
-    // Up to version 3.5, etcd serves `MemberList` from its v2 store, but mökv imports the members from etcd's v3 database file. Report each member on which the two disagree, because mökv would start with another membership than the one that the operator sees.
+    // Up to version 3.5, etcd serves `MemberList` from its v2 store, but mökv imports the members
+    // from etcd's v3 database file. Report each member on which the two disagree, because mökv
+    // would start with another membership than the one that the operator sees.
     let member_entry =
         |id, urls: &[String], is_learner| (id, BTreeSet::from_iter(urls.to_vec()), is_learner);
     let listed =
@@ -78,7 +82,9 @@ pub(super) fn v2_keys_warning((status, body): (u16, String)) -> Option<String> {
     ))
 }
 
-/// Returns a message that tells the operator to clear an etcd alarm, given as its member id and its `AlarmType`. Returns `None` for the alarm that `mokv migrate freeze` raises on purpose, to stop writes during the migration.
+/// Returns a message that tells the operator to clear an etcd alarm, given as its member id and its
+/// `AlarmType`. Returns `None` for the alarm that `mokv migrate freeze` raises on purpose, to stop
+/// writes during the migration.
 pub(super) fn describe_other_alarm(
     (member, kind): (u64, i32),
     client: &ClientArgs,

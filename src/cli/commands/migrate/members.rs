@@ -270,7 +270,9 @@ async fn catch_up(client: &Client) -> Result<Option<ResponseHeader>, Error> {
 async fn flush_member(client: &Client, expected_ids: (u64, u64)) -> Result<u64, CliError> {
     let read = catch_up(client).await?;
     client.backup().await?.next().await?;
-    // Behind a load balancer, the snapshot request may have reached another member, and this member's database would not be flushed. To detect that, require the expected cluster id and member id in the reads before and after it.
+    // Behind a load balancer, the snapshot request may have reached another member, and this
+    // member's database would not be flushed. To detect that, require the expected cluster id and
+    // member id in the reads before and after it.
     if [read, catch_up(client).await?].map(header_ids) != [expected_ids; 2] {
         return Err(failed!("its address also leads to other members"));
     }

@@ -175,7 +175,8 @@ async fn download(client: &Client) -> Result<File, CliError> {
     Ok(out.file)
 }
 
-/// Stops all writes to etcd by raising an alarm, so that mökv can start on its data directories. First checks that the cluster can be migrated and, on a terminal, asks for confirmation.
+/// Stops all writes to etcd by raising an alarm, so that mökv can start on its data directories.
+/// First checks that the cluster can be migrated and, on a terminal, asks for confirmation.
 async fn freeze(
     cluster: &mut EtcdCluster,
     args: &ClientArgs,
@@ -208,7 +209,9 @@ async fn thaw(cluster: &mut EtcdCluster, args: &ClientArgs) -> Result<MigrationR
     })
 }
 
-/// Raises or disarms the `CORRUPT` alarm with which the migration makes etcd reject all writes, and returns etcd's revision. Waits until a majority of the members has committed the change to its database file, because mökv imports that file only if it contains the alarm.
+/// Raises or disarms the `CORRUPT` alarm with which the migration makes etcd reject all writes, and
+/// returns etcd's revision. Waits until a majority of the members has committed the change to its
+/// database file, because mökv imports that file only if it contains the alarm.
 async fn set_frozen(
     cluster: &mut EtcdCluster,
     args: &ClientArgs,
@@ -238,7 +241,9 @@ async fn set_frozen(
         changed => changed?,
     };
 
-    // Make each etcd member commit the changed alarm to its database file, which mökv will import. Warn about the members that fail at this, but not about those that were already unavailable: the caller has reported them.
+    // Make each etcd member commit the changed alarm to its database file, which mökv will import.
+    // Warn about the members that fail at this, but not about those that were already unavailable:
+    // the caller has reported them.
     let earlier_problems =
         Vec::from_iter(cluster.members.iter().filter_map(EtcdClusterMember::problem));
     let revision = cluster.flush().await;

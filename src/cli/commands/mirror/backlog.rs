@@ -25,7 +25,8 @@ const MAX_BACKLOG_BYTES: usize = 8 << 20;
 /// The changes that were read from the source and not yet written to the target, in revision order.
 pub(super) struct MirrorBacklog {
     queue: VecDeque<QueuedChange>,
-    /// The estimated size of all changes in `queue`. At `MAX_BACKLOG_BYTES`, the mirror stops reading from the source cluster.
+    /// The estimated size of all changes in `queue`. At `MAX_BACKLOG_BYTES`, the mirror stops
+    /// reading from the source cluster.
     bytes: usize,
     /// The maximum number of changes in a transaction. It shrinks if the target has lower limits
     /// than the defaults.
@@ -39,11 +40,13 @@ pub(super) struct MirrorBacklog {
 struct QueuedChange {
     change: MirroredChange,
     revision: u64,
-    /// When the mirror received this change from the source cluster, for computing the lag that it reports.
+    /// When the mirror received this change from the source cluster, for computing the lag that it
+    /// reports.
     arrived_ms: u64,
 }
 
-/// Estimates the bytes that `change` adds to a transaction. Its key counts twice: once for the put or delete, and once for the compare that keeps it from overwriting another client's write.
+/// Estimates the bytes that `change` adds to a transaction. Its key counts twice: once for the put
+/// or delete, and once for the compare that keeps it from overwriting another client's write.
 fn estimated_bytes(change: &MirroredChange) -> usize {
     change.bytes() + change.key.len() + OVERHEAD_BYTES
 }
@@ -88,11 +91,16 @@ impl MirrorBacklog {
         self.bytes >= MAX_BACKLOG_BYTES
     }
 
-    /// Returns the oldest queued changes that fit into one transaction to the target cluster, reduced to the last change of each key. Also returns the number of queue entries that they stand for. Pass that to [`MirrorBacklog::pop`] once the transaction has succeeded; until then the entries stay queued for a retry.
+    /// Returns the oldest queued changes that fit into one transaction to the target cluster,
+    /// reduced to the last change of each key. Also returns the number of queue entries that they
+    /// stand for. Pass that to [`MirrorBacklog::pop`] once the transaction has succeeded; until
+    /// then the entries stay queued for a retry.
     pub(super) fn next_txn(&self) -> Option<(Vec<MirroredChange>, usize)> {
         let first = self.queue.front()?;
 
-        // Try to write all changes of the oldest queued revision in one transaction, even if they exceed `max_keys`, so that they stay atomic. Make no such exception if the target cluster has already rejected that revision as too large.
+        // Try to write all changes of the oldest queued revision in one transaction, even if they
+        // exceed `max_keys`, so that they stay atomic. Make no such exception if the target cluster
+        // has already rejected that revision as too large.
         let stays_whole = |queued: &&QueuedChange| {
             queued.revision == first.revision && queued.revision != self.oversized_revision
         };
@@ -132,7 +140,9 @@ impl MirrorBacklog {
             self.queue.drain(..count).map(|queued| estimated_bytes(&queued.change)).sum::<usize>();
     }
 
-    /// Halves the number of changes per transaction, after the target cluster rejected a transaction of the first `count` queued changes as too large. If those all come from one source revision, that revision cannot be written atomically, so it may be split from now on.
+    /// Halves the number of changes per transaction, after the target cluster rejected a
+    /// transaction of the first `count` queued changes as too large. If those all come from one
+    /// source revision, that revision cannot be written atomically, so it may be split from now on.
     pub(super) fn shrink(&mut self, count: usize) {
         self.max_keys = (count / 2).max(1);
         if self.queue[count - 1].revision == self.queue[0].revision {

@@ -22,11 +22,17 @@ use super::environment::{
 use super::ledger::MirroredChange;
 use crate::cli::exit::{failed, note, warning};
 
-/// If the watch on the source cluster delivers no event for this long, the mirror takes the revision of the watch's last progress notification. Its position thus keeps advancing while the mirrored keys are idle, and it is less likely to fall behind a compaction.
+/// If the watch on the source cluster delivers no event for this long, the mirror takes the
+/// revision of the watch's last progress notification. Its position thus keeps advancing while the
+/// mirrored keys are idle, and it is less likely to fall behind a compaction.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// When the mirror has to read all keys of the source cluster again, at least one in this many of the keys that it has copied must still exist there. Otherwise it fails, instead of deleting the missing keys in the target cluster.
+/// When the mirror has to read all keys of the source cluster again, at least one in this many of
+/// the keys that it has copied must still exist there. Otherwise it fails, instead of deleting the
+/// missing keys in the target cluster.
 ///
-/// This detects a source etcd that was rebuilt without its data. Such an etcd keeps its cluster id. Once it has also compacted past the last revision that the mirror read, the missing keys are the only sign of the loss.
+/// This detects a source etcd that was rebuilt without its data. Such an etcd keeps its cluster id.
+/// Once it has also compacted past the last revision that the mirror read, the missing keys are the
+/// only sign of the loss.
 const MIN_KEPT_DIVISOR: usize = 16;
 
 pub(super) struct MirrorClusterPair {
@@ -195,7 +201,10 @@ impl MirrorEnvironment for MirrorClusterPair {
             let counted = client.range(count).await.map_err(MirrorError::Source)?;
             (counted.revision(), counted.count.cast_unsigned())
         } else {
-            // Check that the source cluster still has enough of the keys that were copied from it. If it has lost its data, the mirror would otherwise delete those keys in the target cluster too. Keys with a lease count as well, although they come and go: a service registry has no other keys, so it would be unprotected.
+            // Check that the source cluster still has enough of the keys that were copied from it.
+            // If it has lost its data, the mirror would otherwise delete those keys in the target
+            // cluster too. Keys with a lease count as well, although they come and go: a service
+            // registry has no other keys, so it would be unprotected.
             let to_source = PrefixRewrite { from: self.target.prefix.clone(), to: prefix.clone() };
             let copied_keys =
                 Vec::from_iter(copied_keys.into_iter().map(|key| to_source.rewrite_key(key)));

@@ -15,7 +15,9 @@ use mokv_client::{Error, KeyValue, RangeRequest, TxnRequest};
 use super::ledger::MirroredChange;
 use crate::cli::exit::{CliError, CliExitCode, failed};
 
-/// A stream that reads from a cluster, and yields either pages of keys or batches of watch events. An error because the cluster is unavailable does not end it: polling it again retries from the same position.
+/// A stream that reads from a cluster, and yields either pages of keys or batches of watch events.
+/// An error because the cluster is unavailable does not end it: polling it again retries from the
+/// same position.
 pub(super) type MirrorStream<T> = LocalBoxStream<'static, Result<T, MirrorError>>;
 
 /// The keys of the source at one revision.
@@ -29,16 +31,21 @@ pub(super) struct SourceListing {
 pub(super) struct SourceUpdate {
     /// The changes, each with its revision. This is empty if the update only reports progress.
     pub(super) changes: Vec<(u64, MirroredChange)>,
-    /// The source cluster's revision up to which the stream has now delivered all changes. The mirror's next watch or history read starts after it.
+    /// The source cluster's revision up to which the stream has now delivered all changes. The
+    /// mirror's next watch or history read starts after it.
     pub(super) revision: u64,
 }
 
 /// The reason why a step of the mirror failed.
 #[derive(Debug)]
 pub(super) enum MirrorError {
-    /// The mirror cannot continue from the source cluster's changes, and must read all its keys again. Either the source no longer has the needed revision, after a compaction or a restore, or a lease has expired in the target cluster and its keys must be rewritten.
+    /// The mirror cannot continue from the source cluster's changes, and must read all its keys
+    /// again. Either the source no longer has the needed revision, after a compaction or a restore,
+    /// or a lease has expired in the target cluster and its keys must be rewritten.
     NeedsRelist,
-    /// The user lacks the permission to read the source cluster's past changes up to its current revision, so the mirror reads all keys instead. An old etcd reports where its history ends only to a user who may read all keys.
+    /// The user lacks the permission to read the source cluster's past changes up to its current
+    /// revision, so the mirror reads all keys instead. An old etcd reports where its history ends
+    /// only to a user who may read all keys.
     NoHistory,
     Source(Error),
     Target(Error),

@@ -32,11 +32,16 @@ use super::ledger::MirroredChange;
 use super::writer::TargetWriter;
 use crate::cli::bulk::request_window::{BatchError, batches, write_all, write_batches};
 
-/// After the initial copy, the mirror catches up in passes, each of which copies all changes up to the source cluster's current revision. Once a pass takes at most this long, little is left to copy, and the mirror switches to a watch.
+/// After the initial copy, the mirror catches up in passes, each of which copies all changes up to
+/// the source cluster's current revision. Once a pass takes at most this long, little is left to
+/// copy, and the mirror switches to a watch.
 const CAUGHT_UP_MS: u64 = 1_000;
-/// How often the mirror checks whether it must close its watch on the source cluster: because the operator asked it to stop, or because a lease has expired in the target cluster and its keys must be copied again.
+/// How often the mirror checks whether it must close its watch on the source cluster: because the
+/// operator asked it to stop, or because a lease has expired in the target cluster and its keys
+/// must be copied again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The delay before the mirror reads all keys of the source cluster again, as it must after falling behind a compaction. It prevents a busy loop if the source compacts its history all the time.
+/// The delay before the mirror reads all keys of the source cluster again, as it must after falling
+/// behind a compaction. It prevents a busy loop if the source compacts its history all the time.
 const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the mirror is doing, for its status line.
@@ -52,7 +57,8 @@ pub(super) struct MirrorFollower<'a, S> {
     pub(super) writer: TargetWriter<'a, S>,
     pub(super) backlog: RefCell<MirrorBacklog>,
     pub(super) stage: Cell<MirrorStage>,
-    /// The source cluster's revision up to which all changes have been written to the target cluster or queued in `backlog`. The next watch or history read starts after it.
+    /// The source cluster's revision up to which all changes have been written to the target
+    /// cluster or queued in `backlog`. The next watch or history read starts after it.
     pub(super) revision: Cell<u64>,
 }
 
@@ -91,7 +97,10 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         }
     }
 
-    /// Copies all keys of the source cluster, catches up with the changes since then, and watches for further ones until the mirror is stopped. Returns [`MirrorError::NeedsRelist`] if the caller must start over with a full copy, as after a compaction in the source or a lease expiry in the target cluster.
+    /// Copies all keys of the source cluster, catches up with the changes since then, and watches
+    /// for further ones until the mirror is stopped. Returns [`MirrorError::NeedsRelist`] if the
+    /// caller must start over with a full copy, as after a compaction in the source or a lease
+    /// expiry in the target cluster.
     async fn copy_and_follow(&self) -> Result<(), MirrorError> {
         let TargetWriter { env, ledger, is_stopping, .. } = &self.writer;
         self.copy_listing().await?;
@@ -111,7 +120,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
 
         if is_stopping.get() {
             self.catch_up().await?;
-            // Before exiting, renew all mirrored leases in the target cluster. That reveals any that has expired unnoticed, whose keys must then be copied again. It also gives the others their full TTL, because the mirror will not renew them any more.
+            // Before exiting, renew all mirrored leases in the target cluster. That reveals any
+            // that has expired unnoticed, whose keys must then be copied again. It also gives the
+            // others their full TTL, because the mirror will not renew them any more.
             let leases = Vec::from_iter(ledger.borrow().leases.due(u64::MAX));
             self.writer.renew(leases).await?;
             if !ledger.borrow().has_expired_keys() {
@@ -121,7 +132,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         Err(MirrorError::NeedsRelist)
     }
 
-    /// Reads all mirrored keys from the source cluster at one revision. Writes the new and changed ones to the target cluster, and then deletes the copies of keys that the source no longer has.
+    /// Reads all mirrored keys from the source cluster at one revision. Writes the new and changed
+    /// ones to the target cluster, and then deletes the copies of keys that the source no longer
+    /// has.
     async fn copy_listing(&self) -> Result<(), MirrorError> {
         let TargetWriter { env, ledger, .. } = &self.writer;
         let copied_keys = || ledger.borrow().copied_keys();
@@ -131,7 +144,9 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         self.revision.set(revision);
         ledger.borrow_mut().begin_listing();
 
-        // Write the source cluster's keys that are new or changed to the target cluster, in concurrent batches. If reading a page fails, store the error in `failure` and end the stream, so that the writes in flight complete before the error is returned.
+        // Write the source cluster's keys that are new or changed to the target cluster, in
+        // concurrent batches. If reading a page fails, store the error in `failure` and end the
+        // stream, so that the writes in flight complete before the error is returned.
         let failure = Cell::new(None);
         let mut listed_count = 0;
         self.stage.set(MirrorStage::Listing { listed_count, key_count });
@@ -156,7 +171,8 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
             return Err(failure);
         }
 
-        // All keys of the source cluster have now been read. Any mirrored key that was not among them no longer exists there, so delete it in the target cluster too.
+        // All keys of the source cluster have now been read. Any mirrored key that was not among
+        // them no longer exists there, so delete it in the target cluster too.
         let deleted_keys = ledger.borrow().unlisted_keys();
         let deletes =
             deleted_keys.into_iter().map(|key| MirroredChange { key, value: None, lease: 0 });
@@ -165,7 +181,10 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
             .map_err(MirrorError::Other)
     }
 
-    /// Copies all changes up to the source cluster's current revision to the target cluster. If the user may not read the source's history, copies the current keys instead. Returns true if the mirror is now close enough to switch to a watch: the copy took at most `CAUGHT_UP_MS`, or it was of the current keys.
+    /// Copies all changes up to the source cluster's current revision to the target cluster. If the
+    /// user may not read the source's history, copies the current keys instead. Returns true if the
+    /// mirror is now close enough to switch to a watch: the copy took at most `CAUGHT_UP_MS`, or it
+    /// was of the current keys.
     async fn catch_up(&self) -> Result<bool, MirrorError> {
         let env = self.writer.env;
         let began_ms = self.writer.env.now_ms();
@@ -177,13 +196,17 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         Ok(env.now_ms() - began_ms <= CAUGHT_UP_MS)
     }
 
-    /// Writes the source cluster's changes from `feed` to the target cluster, until `feed` ends or `should_stop` returns true. While a transaction is in flight, further changes are read into `self.backlog`. If `feed` fails, all queued changes are written before the error is returned, because `self.revision` already counts them as read.
+    /// Writes the source cluster's changes from `feed` to the target cluster, until `feed` ends or
+    /// `should_stop` returns true. While a transaction is in flight, further changes are read into
+    /// `self.backlog`. If `feed` fails, all queued changes are written before the error is
+    /// returned, because `self.revision` already counts them as read.
     async fn follow(
         &self,
         mut feed: MirrorStream<SourceUpdate>,
         should_stop: impl Fn() -> bool,
     ) -> Result<(), MirrorError> {
-        // `None` while more changes may arrive from the source cluster. Afterwards it holds the result to return, once all queued changes have been written.
+        // `None` while more changes may arrive from the source cluster. Afterwards it holds the
+        // result to return, once all queued changes have been written.
         let mut feed_result = None;
         loop {
             let next_txn = self.backlog.borrow().next_txn();
@@ -218,7 +241,10 @@ impl<'a, S: MirrorEnvironment> MirrorFollower<'a, S> {
         }
     }
 
-    /// Waits for the next changes from the source cluster, queues them in `self.backlog`, and returns `None`. Returns `Some` once reading is over: with `Ok` if `feed` has ended or `should_stop` returns true, and with the error if `feed` failed. It is cancel-safe, so it can be used in `select!`.
+    /// Waits for the next changes from the source cluster, queues them in `self.backlog`, and
+    /// returns `None`. Returns `Some` once reading is over: with `Ok` if `feed` has ended or
+    /// `should_stop` returns true, and with the error if `feed` failed. It is cancel-safe, so it
+    /// can be used in `select!`.
     async fn receive(
         &self,
         feed: &mut MirrorStream<SourceUpdate>,

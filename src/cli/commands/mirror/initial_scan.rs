@@ -47,10 +47,13 @@ pub(super) enum DifferingKeysAction {
 struct TargetScanResult {
     /// The keys that exist only in the target.
     extra_keys: Vec<Bytes>,
-    /// The keys that exist in both clusters, but with a different value or lease. A program may have written them in the target cluster, so the operator must choose with `--differing` whether the mirror overwrites them.
+    /// The keys that exist in both clusters, but with a different value or lease. A program may
+    /// have written them in the target cluster, so the operator must choose with `--differing`
+    /// whether the mirror overwrites them.
     differing_keys: Vec<Bytes>,
     is_source_empty: bool,
-    /// The source cluster's revision with which the target cluster was compared. It is 0 if the target has no keys with the prefix, because the source is then not read.
+    /// The source cluster's revision with which the target cluster was compared. It is 0 if the
+    /// target has no keys with the prefix, because the source is then not read.
     revision: u64,
 }
 
@@ -90,7 +93,9 @@ pub(super) async fn scan_target(
         )));
     }
 
-    // The scan has recorded all keys of the target cluster in `ledger` as the mirror's own copies, and the mirror deletes any copy whose key the source cluster lacks. So unless the operator chose `--further delete`, remove the keys that only the target has from `ledger`.
+    // The scan has recorded all keys of the target cluster in `ledger` as the mirror's own copies,
+    // and the mirror deletes any copy whose key the source cluster lacks. So unless the operator
+    // chose `--further delete`, remove the keys that only the target has from `ledger`.
     match choices.further {
         Some(ExtraKeysAction::Delete) if is_source_empty => Err(MirrorError::Other(failed!(
             "the source has no key with this prefix, so --further delete would empty the target; nothing was \
@@ -104,7 +109,9 @@ pub(super) async fn scan_target(
     }
 }
 
-/// Compares the keys of the two clusters before the mirror's first write, and returns those that differ or exist only in the target cluster. Also records the target's keys in `writer.ledger` as the mirror's own copies, so that equal keys are not written again.
+/// Compares the keys of the two clusters before the mirror's first write, and returns those that
+/// differ or exist only in the target cluster. Also records the target's keys in `writer.ledger` as
+/// the mirror's own copies, so that equal keys are not written again.
 async fn compare(
     writer: &TargetWriter<'_, impl MirrorEnvironment>,
     choices: ExistingKeyArgs,

@@ -26,15 +26,20 @@ pub(super) struct LeaseRenewalSchedule {
 
 #[derive(Default)]
 struct TargetLease {
-    /// How many mirrored keys use this lease, counting puts in flight too. The mirror stops renewing the lease when this drops to 0.
+    /// How many mirrored keys use this lease, counting puts in flight too. The mirror stops
+    /// renewing the lease when this drops to 0.
     key_count: usize,
     /// The time of the next renewal, or `None` while the target is not known to have the lease.
     due_ms: Option<u64>,
-    /// Marks when a grant or a renewal of this lease last succeeded, as a value of the counter [`LeaseRenewalSchedule::confirmation_count`]. A "lease not found" response to a request that started before then may be outdated, and is ignored.
+    /// Marks when a grant or a renewal of this lease last succeeded, as a value of the counter
+    /// [`LeaseRenewalSchedule::confirmation_count`]. A "lease not found" response to a request that
+    /// started before then may be outdated, and is ignored.
     last_confirmation: u64,
 }
 
-/// The state at the start of a lease grant or renewal. The time is used to schedule the next renewal. The count of successful grants and renewals so far shows whether a "lease not found" response is outdated.
+/// The state at the start of a lease grant or renewal. The time is used to schedule the next
+/// renewal. The count of successful grants and renewals so far shows whether a "lease not found"
+/// response is outdated.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseCallStart {
     id: i64,
@@ -58,7 +63,8 @@ impl LeaseRenewalSchedule {
         }
     }
 
-    /// Schedules an immediate renewal of a lease that already exists in the target cluster when the mirror starts. Its remaining TTL is unknown, so it may be about to expire.
+    /// Schedules an immediate renewal of a lease that already exists in the target cluster when the
+    /// mirror starts. Its remaining TTL is unknown, so it may be about to expire.
     pub(super) fn adopt(&mut self, id: i64) {
         self.reschedule(id, Some(0));
     }
@@ -73,7 +79,10 @@ impl LeaseRenewalSchedule {
         self.schedule.range(..=(now_ms, i64::MAX)).map(|(_, id)| *id)
     }
 
-    /// Records the start of a lease grant or renewal in the target cluster. When the response arrives, pass the result of this method to [`LeaseRenewalSchedule::confirm`], which schedules the next renewal from the start time, or to [`LeaseRenewalSchedule::mark_missing`], which needs it to recognize an outdated response.
+    /// Records the start of a lease grant or renewal in the target cluster. When the response
+    /// arrives, pass the result of this method to [`LeaseRenewalSchedule::confirm`], which
+    /// schedules the next renewal from the start time, or to
+    /// [`LeaseRenewalSchedule::mark_missing`], which needs it to recognize an outdated response.
     pub(super) fn begin_call(&self, id: i64, now_ms: u64) -> LeaseCallStart {
         LeaseCallStart { id, now_ms, confirmation_count: self.confirmation_count }
     }
@@ -86,7 +95,9 @@ impl LeaseRenewalSchedule {
         self.reschedule(call.id, Some(call.now_ms + ttl.as_millis() as u64 / RENEWALS_PER_TTL));
     }
 
-    /// Records that a renewal found the lease missing in the target cluster, and stops renewing it. Ignores the result if a grant or renewal of the same lease has succeeded since `call` started, because the lease may have been granted again.
+    /// Records that a renewal found the lease missing in the target cluster, and stops renewing it.
+    /// Ignores the result if a grant or renewal of the same lease has succeeded since `call`
+    /// started, because the lease may have been granted again.
     pub(super) fn mark_missing(&mut self, call: LeaseCallStart) {
         if self
             .by_id

@@ -67,7 +67,10 @@ pub(super) struct GuardedWrite<'a> {
     /// The `mod_revision` that the key must still have in the target, or 0 if the key must not
     /// exist.
     pub(super) expected_revision: u64,
-    /// The number of lease expiries that the mirror had detected ([`MirrorLedger::expiry_count`]) when it prepared this write. If the key's lease is found expired after that, the expiry may have deleted the key after the write, so the write's success does not prove that the key exists.
+    /// The number of lease expiries that the mirror had detected ([`MirrorLedger::expiry_count`])
+    /// when it prepared this write. If the key's lease is found expired after that, the expiry may
+    /// have deleted the key after the write, so the write's success does not prove that the key
+    /// exists.
     expiry_count_at_send: u32,
 }
 
@@ -78,7 +81,9 @@ pub(super) enum MirrorConflict {
     /// A put was skipped, so the target differs from the source. The mirror will exit with a
     /// failure.
     PutSkipped(Bytes),
-    /// A delete from the source cluster was not applied, because another client has changed the key in the target cluster. This is no failure: it is expected when an application has moved to the target, and its old key in the source is deleted or expires.
+    /// A delete from the source cluster was not applied, because another client has changed the key
+    /// in the target cluster. This is no failure: it is expected when an application has moved to
+    /// the target, and its old key in the source is deleted or expires.
     DeleteSkipped(Bytes),
 }
 
@@ -86,14 +91,21 @@ pub(super) enum MirrorConflict {
 #[derive(Clone, Copy, Default)]
 struct LedgerEntry {
     owner: KeyOwner,
-    /// The value hash and lease id of the key's last put in the source cluster, even if that put was skipped because of a conflict. When the mirror reads all keys again, it compares this to leave out the unchanged ones.
+    /// The value hash and lease id of the key's last put in the source cluster, even if that put
+    /// was skipped because of a conflict. When the mirror reads all keys again, it compares this to
+    /// leave out the unchanged ones.
     digest: ValueDigest,
     /// The lease of a put that was sent and not yet confirmed, or 0. The put may have been applied,
     /// so this lease must be renewed too.
     in_flight_lease: i64,
-    /// Not 0 if the key's lease has expired in the target cluster, so that the key may be gone and must be written again. The value is [`MirrorLedger::expiry_count`] at the time of detection, which shows whether a write in flight was sent before or after it.
+    /// Not 0 if the key's lease has expired in the target cluster, so that the key may be gone and
+    /// must be written again. The value is [`MirrorLedger::expiry_count`] at the time of detection,
+    /// which shows whether a write in flight was sent before or after it.
     expiry_number: u32,
-    /// The number ([`MirrorLedger::listing_count`]) of the latest full read of the source cluster at the time that this key was last seen there, or 0 if it was found only in the target cluster. If a full read ends without updating this, the source no longer has the key, and the mirror deletes it.
+    /// The number ([`MirrorLedger::listing_count`]) of the latest full read of the source cluster
+    /// at the time that this key was last seen there, or 0 if it was found only in the target
+    /// cluster. If a full read ends without updating this, the source no longer has the key, and
+    /// the mirror deletes it.
     last_listing_number: u32,
 }
 
@@ -107,7 +119,8 @@ enum KeyOwner {
     Mirror(u64),
     /// Another client wrote or deleted the key, so the mirror must not touch it.
     OtherClient {
-        /// True once a warning was queued that the mirror skips the source cluster's puts of this key. Later puts are skipped silently, so that the operator is told only once.
+        /// True once a warning was queued that the mirror skips the source cluster's puts of this
+        /// key. Later puts are skipped silently, so that the operator is told only once.
         is_conflict_reported: bool,
     },
 }
@@ -118,13 +131,19 @@ enum KeyOwner {
 pub(super) struct MirrorLedger {
     entries: BTreeMap<Bytes, LedgerEntry>,
     pub(super) leases: LeaseRenewalSchedule,
-    /// The puts and deletes that were skipped because another client has changed the key in the target cluster. They wait here until they are printed for the operator.
+    /// The puts and deletes that were skipped because another client has changed the key in the
+    /// target cluster. They wait here until they are printed for the operator.
     pub(super) conflicts: Vec<MirrorConflict>,
-    /// The number of keys whose lease has expired in the target cluster, and that were not written again since. If it is above 0, the mirror reads the source cluster again to restore them.
+    /// The number of keys whose lease has expired in the target cluster, and that were not written
+    /// again since. If it is above 0, the mirror reads the source cluster again to restore them.
     expired_key_count: usize,
-    /// How many times lease renewals have found expired leases in the target cluster. It serves as a logical clock that tells whether a write was sent before or after an expiry was detected, and so whether that write has restored the key.
+    /// How many times lease renewals have found expired leases in the target cluster. It serves as
+    /// a logical clock that tells whether a write was sent before or after an expiry was detected,
+    /// and so whether that write has restored the key.
     expiry_count: u32,
-    /// How many times the mirror has begun to read all keys of the source cluster. Each key that is seen is stamped with this number, so after a complete read, an older stamp identifies a key that the source no longer has.
+    /// How many times the mirror has begun to read all keys of the source cluster. Each key that is
+    /// seen is stamped with this number, so after a complete read, an older stamp identifies a key
+    /// that the source no longer has.
     listing_count: u32,
 }
 
@@ -163,7 +182,9 @@ impl LedgerEntry {
 }
 
 impl MirrorLedger {
-    /// Records a key that already exists in the target cluster at startup as if the mirror had written it, so that the mirror may update or delete it, and renews its lease. The mirror stores nothing on disk, so this is how it takes over its copies after a restart.
+    /// Records a key that already exists in the target cluster at startup as if the mirror had
+    /// written it, so that the mirror may update or delete it, and renews its lease. The mirror
+    /// stores nothing on disk, so this is how it takes over its copies after a restart.
     pub(super) fn adopt(&mut self, key: &Bytes, TargetVersion { revision, digest }: TargetVersion) {
         self.set(
             key,
@@ -176,7 +197,9 @@ impl MirrorLedger {
         self.leases.adopt(digest.lease);
     }
 
-    /// Marks the key of `put` as written by another client in the target cluster, so that the mirror never overwrites it. This applies to a key whose value or lease differs between the two clusters at startup, unless the operator passed `--differing overwrite`.
+    /// Marks the key of `put` as written by another client in the target cluster, so that the
+    /// mirror never overwrites it. This applies to a key whose value or lease differs between the
+    /// two clusters at startup, unless the operator passed `--differing overwrite`.
     pub(super) fn leave_to_other_clients(&mut self, put: &MirroredChange) {
         let owner = KeyOwner::OtherClient { is_conflict_reported: false };
         let digest = put.digest().unwrap_or_default();
@@ -203,25 +226,33 @@ impl MirrorLedger {
         self.entries.len()
     }
 
-    /// Returns the mirrored keys, without those that were only ever found in the target cluster. The mirror checks that the source cluster still has enough of them, to detect that it has lost its data.
+    /// Returns the mirrored keys, without those that were only ever found in the target cluster.
+    /// The mirror checks that the source cluster still has enough of them, to detect that it has
+    /// lost its data.
     pub(super) fn copied_keys(&self) -> Vec<Bytes> {
         let copied = self.entries.iter().filter(|(_, entry)| entry.last_listing_number != 0);
         copied.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Prepares for reading all keys of the source cluster, which also reveals the keys that were deleted there. Call [`MirrorLedger::mark_listed`] for each key that is read. Afterwards, [`MirrorLedger::unlisted_keys`] returns the keys to delete in the target cluster.
+    /// Prepares for reading all keys of the source cluster, which also reveals the keys that were
+    /// deleted there. Call [`MirrorLedger::mark_listed`] for each key that is read. Afterwards,
+    /// [`MirrorLedger::unlisted_keys`] returns the keys to delete in the target cluster.
     pub(super) fn begin_listing(&mut self) {
         self.listing_count += 1;
     }
 
-    /// Records that the running read of all keys of the source cluster has returned `key`, so that the key is not deleted in the target cluster afterwards. Does nothing for a key that is not tracked yet: [`MirrorLedger::begin_write`] records the same when the key is first written.
+    /// Records that the running read of all keys of the source cluster has returned `key`, so that
+    /// the key is not deleted in the target cluster afterwards. Does nothing for a key that is not
+    /// tracked yet: [`MirrorLedger::begin_write`] records the same when the key is first written.
     pub(super) fn mark_listed(&mut self, key: &Bytes) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.last_listing_number = self.listing_count;
         }
     }
 
-    /// Returns whether `put`, a key from a full read of the source cluster, must be written to the target cluster. It must if the target lacks the key, if the key's lease has expired there, or if its value or lease has changed since the mirror last saw it.
+    /// Returns whether `put`, a key from a full read of the source cluster, must be written to the
+    /// target cluster. It must if the target lacks the key, if the key's lease has expired there,
+    /// or if its value or lease has changed since the mirror last saw it.
     pub(super) fn needs_write(&self, put: &MirroredChange) -> bool {
         let Some(entry) = self.entries.get(&put.key) else { return true };
         entry.owner == KeyOwner::Nobody
@@ -229,7 +260,9 @@ impl MirrorLedger {
             || Some(entry.digest) != put.digest()
     }
 
-    /// Returns the tracked keys that the latest full read of the source cluster has not returned. Call it once that read is complete: these are then the keys that the source lacks, whose copies the mirror deletes.
+    /// Returns the tracked keys that the latest full read of the source cluster has not returned.
+    /// Call it once that read is complete: these are then the keys that the source lacks, whose
+    /// copies the mirror deletes.
     pub(super) fn unlisted_keys(&self) -> Vec<Bytes> {
         let unlisted_keys = self
             .entries
@@ -238,9 +271,12 @@ impl MirrorLedger {
         unlisted_keys.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Prepares to write `change` to the target cluster. Returns it with the `mod_revision` that the transaction must compare, so that it cannot overwrite another client's write. Also records its lease, so that the lease is renewed while the write is in flight.
+    /// Prepares to write `change` to the target cluster. Returns it with the `mod_revision` that
+    /// the transaction must compare, so that it cannot overwrite another client's write. Also
+    /// records its lease, so that the lease is renewed while the write is in flight.
     ///
-    /// Returns `None` if nothing must be sent: `change` deletes a key that is already missing, or another client has changed the key. The latter is added to `conflicts`, to be reported.
+    /// Returns `None` if nothing must be sent: `change` deletes a key that is already missing, or
+    /// another client has changed the key. The latter is added to `conflicts`, to be reported.
     pub(super) fn begin_write<'a>(
         &mut self,
         change: &'a MirroredChange,
@@ -277,12 +313,17 @@ impl MirrorLedger {
         Some(GuardedWrite { change, expected_revision, expiry_count_at_send: self.expiry_count })
     }
 
-    /// Records that `write` was applied in the target cluster at `revision`. The next write of the key compares that revision, to detect changes by other clients. After a delete, the key is no longer tracked.
+    /// Records that `write` was applied in the target cluster at `revision`. The next write of the
+    /// key compares that revision, to detect changes by other clients. After a delete, the key is
+    /// no longer tracked.
     pub(super) fn record_applied(&mut self, write: &GuardedWrite<'_>, revision: u64) {
         let key = &write.change.key;
         let entry = write.change.digest().map(|digest| {
             let old = self.entries[key];
-            // A non-zero `expiry_number` means that the key's lease has expired in the target cluster, and that the key must be written again. If the expiry was detected before this write was sent, this write has restored the key, so reset the number. If it was detected later, keep the number: the expiry may have deleted what this write stored.
+            // A non-zero `expiry_number` means that the key's lease has expired in the target
+            // cluster, and that the key must be written again. If the expiry was detected before
+            // this write was sent, this write has restored the key, so reset the number. If it was
+            // detected later, keep the number: the expiry may have deleted what this write stored.
             let expiry_number =
                 if old.expiry_number > write.expiry_count_at_send { old.expiry_number } else { 0 };
             LedgerEntry {
@@ -296,14 +337,20 @@ impl MirrorLedger {
         self.set(key, entry);
     }
 
-    /// Returns the leases with which the mirror has written `key`, or is writing it. If the key is missing in the target cluster, the caller tests these to tell a lease expiry from a delete by another client.
+    /// Returns the leases with which the mirror has written `key`, or is writing it. If the key is
+    /// missing in the target cluster, the caller tests these to tell a lease expiry from a delete
+    /// by another client.
     pub(super) fn leases_of(&self, key: &Bytes) -> impl Iterator<Item = i64> {
         self.entries[key].leases()
     }
 
-    /// Handles a `write` that failed because its key no longer had the expected `mod_revision` in the target cluster. Decides from `current`, the key's version there, whether the mirror still owns the key or another client has changed it.
+    /// Handles a `write` that failed because its key no longer had the expected `mod_revision` in
+    /// the target cluster. Decides from `current`, the key's version there, whether the mirror
+    /// still owns the key or another client has changed it.
     ///
-    /// Returns `None` if the target already has the result of `write`, as when an earlier attempt was applied but its response was lost. Otherwise returns the change, which the caller must pass to `begin_write` again, to be retried or skipped.
+    /// Returns `None` if the target already has the result of `write`, as when an earlier attempt
+    /// was applied but its response was lost. Otherwise returns the change, which the caller must
+    /// pass to `begin_write` again, to be retried or skipped.
     pub(super) fn reconcile<'a>(
         &mut self,
         write: &GuardedWrite<'a>,
@@ -316,13 +363,17 @@ impl MirrorLedger {
 
         let entry = self.entries[&write.change.key];
         let entry = match current {
-            // The key's revision in the target cluster has changed, but it still has the value and lease that the mirror last copied. No other client's data would be lost, so retry with a compare of the new revision.
+            // The key's revision in the target cluster has changed, but it still has the value and
+            // lease that the mirror last copied. No other client's data would be lost, so retry
+            // with a compare of the new revision.
             Some(current) if entry.owner != KeyOwner::Nobody && current.digest == entry.digest => {
                 LedgerEntry { owner: KeyOwner::Mirror(current.revision), ..entry }
             }
-            // The key is missing in the target cluster because its lease expired, and not because another client deleted it. So the mirror may create it again.
+            // The key is missing in the target cluster because its lease expired, and not because
+            // another client deleted it. So the mirror may create it again.
             None if entry.expiry_number != 0 => LedgerEntry { owner: KeyOwner::Nobody, ..entry },
-            // Another client has written or deleted the key in the target cluster. Stop mirroring this key, so that its change is not overwritten.
+            // Another client has written or deleted the key in the target cluster. Stop mirroring
+            // this key, so that its change is not overwritten.
             _ => LedgerEntry {
                 owner: KeyOwner::OtherClient { is_conflict_reported: false },
                 in_flight_lease: 0,
@@ -334,7 +385,9 @@ impl MirrorLedger {
         Some(write.change)
     }
 
-    /// Records that the leases `ids` have expired in the target cluster, which deleted their keys there. Marks those keys, so that the mirror reads them from the source cluster and writes them again.
+    /// Records that the leases `ids` have expired in the target cluster, which deleted their keys
+    /// there. Marks those keys, so that the mirror reads them from the source cluster and writes
+    /// them again.
     pub(super) fn record_expired_leases(&mut self, ids: &BTreeSet<i64>) {
         if ids.is_empty() {
             return;

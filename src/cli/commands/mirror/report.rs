@@ -22,9 +22,11 @@ use crate::cli::quoting::quote;
 
 /// The interval at which the status line is updated and the source's revision is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// If stderr is not a terminal, the mirror prints each progress update as a new line. It does so at most this often, to keep logs small.
+/// If stderr is not a terminal, the mirror prints each progress update as a new line. It does so at
+/// most this often, to keep logs small.
 const LINE_INTERVAL_MS: u64 = 5_000;
-/// The maximum number of (revision, time) samples of the source cluster that are kept to compute the mirror's lag. At two polls per second, this covers one day.
+/// The maximum number of (revision, time) samples of the source cluster that are kept to compute
+/// the mirror's lag. At two polls per second, this covers one day.
 const MAX_PROBES: usize = 2 * 24 * 3600;
 /// The maximum number of keys that are printed for each kind of conflict. Any more are only
 /// counted.
@@ -37,7 +39,9 @@ pub(super) struct MirrorReporter<'a> {
     /// lag includes that time.
     probes: RefCell<VecDeque<(u64, u64)>>,
     is_source_unreachable: Cell<bool>,
-    /// The number of keys whose puts were not mirrored because another client had changed them in the target cluster. If it is above 0, the clusters differ, so the mirror exits with a failure.
+    /// The number of keys whose puts were not mirrored because another client had changed them in
+    /// the target cluster. If it is above 0, the clusters differ, so the mirror exits with a
+    /// failure.
     pub(super) skipped_put_count: Cell<u64>,
     pub(super) skipped_delete_count: Cell<u64>,
 }

@@ -29,7 +29,9 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 const MAX_RETRIES_WHILE_STOPPING: u32 = 2;
 /// The delay before the mirror looks for due lease renewals again, if there was none.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum number of leases that the mirror renews in one batch, before it picks the most urgent ones again. It bounds how long a lease that is about to expire waits behind other renewals.
+/// The maximum number of leases that the mirror renews in one batch, before it picks the most
+/// urgent ones again. It bounds how long a lease that is about to expire waits behind other
+/// renewals.
 const MAX_RENEWALS: usize = 2048;
 /// The time to live in the target for a lease that has already ended in the source. It can be
 /// short, because the deletes of its keys will arrive soon.
@@ -45,7 +47,8 @@ pub(super) struct TargetWriter<'a, S> {
     /// A separate limiter for renewals, so that they do not queue behind calls that are waiting for
     /// an unavailable source.
     renewals: CallLimiter,
-    /// When the mirror last warned that a cluster is unavailable, so that it does so at most once per `WARNING_INTERVAL_MS`.
+    /// When the mirror last warned that a cluster is unavailable, so that it does so at most once
+    /// per `WARNING_INTERVAL_MS`.
     last_warning_ms: Cell<Option<u64>>,
 }
 
@@ -152,7 +155,10 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         }
     }
 
-    /// Handles a transaction that failed because a key in the target cluster did not have the expected `mod_revision`. Reads each of its keys, and records its actual revision or that another client has changed it. Returns the changes that are not yet applied, for the caller to retry or skip.
+    /// Handles a transaction that failed because a key in the target cluster did not have the
+    /// expected `mod_revision`. Reads each of its keys, and records its actual revision or that
+    /// another client has changed it. Returns the changes that are not yet applied, for the caller
+    /// to retry or skip.
     async fn reconcile_failed_txn<'c>(
         &self,
         writes: &[GuardedWrite<'c>],
@@ -164,7 +170,10 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         read.sort_by_key(|(index, _)| *index);
         let states = Vec::from_iter(writes.iter().zip(read.into_iter().map(|(_, state)| state)));
 
-        // A key that is missing in the target cluster must be written again if its lease expired, but left alone if another client deleted it. Renew the leases of the missing keys first: a failed renewal records the expiry, so that `reconcile` below can tell the two cases apart.
+        // A key that is missing in the target cluster must be written again if its lease expired,
+        // but left alone if another client deleted it. Renew the leases of the missing keys first:
+        // a failed renewal records the expiry, so that `reconcile` below can tell the two cases
+        // apart.
         let mut leases = BTreeSet::new();
         for (write, _) in
             states.iter().filter(|(_, state)| matches!(state, TargetKeyState::Changed(None)))
@@ -184,7 +193,9 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
         Ok(remaining)
     }
 
-    /// After a failed transaction, finds out whether the key of `write` caused it, by checking that key's `mod_revision` in the target cluster. Reads the key without its value first, and fetches the value, which may be large, only if the revision is not the expected one.
+    /// After a failed transaction, finds out whether the key of `write` caused it, by checking that
+    /// key's `mod_revision` in the target cluster. Reads the key without its value first, and
+    /// fetches the value, which may be large, only if the revision is not the expected one.
     async fn read_if_changed(
         &self,
         write: &GuardedWrite<'_>,
@@ -256,9 +267,11 @@ impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
 
 /// The state of a key in the target, as read after a failed transaction.
 enum TargetKeyState {
-    /// The key still has the `mod_revision` that the transaction compared. The transaction failed because of another key, so this key's write can be retried as it is.
+    /// The key still has the `mod_revision` that the transaction compared. The transaction failed
+    /// because of another key, so this key's write can be retried as it is.
     Unchanged,
-    /// The key no longer has the `mod_revision` that the transaction compared. Holds its current version in the target cluster, or `None` if it does not exist there.
+    /// The key no longer has the `mod_revision` that the transaction compared. Holds its current
+    /// version in the target cluster, or `None` if it does not exist there.
     Changed(Option<TargetVersion>),
 }
 

@@ -38,7 +38,9 @@ struct BackupFileRank {
 #[derive(Default)]
 struct RotationPlan<'a> {
     removed: Vec<&'a BackupFileRank>,
-    /// Backups that resemble the new one, but that `--keep` neither counts nor removes, such as one with a similar name from another cluster. Each comes with the reason, for a warning that the operator must remove them by hand.
+    /// Backups that resemble the new one, but that `--keep` neither counts nor removes, such as one
+    /// with a similar name from another cluster. Each comes with the reason, for a warning that the
+    /// operator must remove them by hand.
     uncounted: Vec<(&'a BackupFileRank, &'static str)>,
 }
 
@@ -77,7 +79,10 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Selects the old backups to remove after `new` was saved, so that `keep` remain. Only backups of the same cluster whose file names differ just in their digits are candidates. Also returns the backups to warn about: those that meet only one of these conditions, and older files with a higher revision than `new`.
+/// Selects the old backups to remove after `new` was saved, so that `keep` remain. Only backups of
+/// the same cluster whose file names differ just in their digits are candidates. Also returns the
+/// backups to warn about: those that meet only one of these conditions, and older files with a
+/// higher revision than `new`.
 fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) -> RotationPlan<'a> {
     let mut plan = RotationPlan::default();
     let mut series = Vec::new();
@@ -89,7 +94,9 @@ fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) ->
             (true, false) => {
                 "whose name differs in more than its digits, or has a date of another length"
             }
-            // An older file with a higher revision means that the cluster has since gone back to an earlier state. Leave such files out. `--keep` retains the highest revisions, so it would otherwise keep them and remove all backups made since.
+            // An older file with a higher revision means that the cluster has since gone back to an
+            // earlier state. Leave such files out. `--keep` retains the highest revisions, so it
+            // would otherwise keep them and remove all backups made since.
             (true, true) if backup.revision > new.revision && backup.modified < new.modified => {
                 "which has a higher revision"
             }
@@ -101,14 +108,19 @@ fn plan<'a>(backups: &'a [BackupFileRank], new: &BackupFileRank, keep: usize) ->
         plan.uncounted.push((backup, reason));
     }
 
-    // `series` has the backups of this cluster whose names match the new one. Sort them by revision and then by time, and spare the last `keep`; the rest are removed. Also spare any that sorts after the new backup or was written after it, as by a concurrent save.
+    // `series` has the backups of this cluster whose names match the new one. Sort them by revision
+    // and then by time, and spare the last `keep`; the rest are removed. Also spare any that sorts
+    // after the new backup or was written after it, as by a concurrent save.
     series.sort_unstable();
     series.truncate(series.len().saturating_sub(keep));
     series.retain(|backup| *backup < new && backup.modified <= new.modified);
     RotationPlan { removed: series, ..plan }
 }
 
-/// Replaces the digits in a file name by zeros, so that `--keep` can match backups whose names differ only in a counter or a date. A short run of digits becomes one `0`, so `db-9` matches `db-10`. A run of at least `MIN_DATE_DIGITS` keeps its length, so the monthly `202701` does not match the hourly `2027010913`.
+/// Replaces the digits in a file name by zeros, so that `--keep` can match backups whose names
+/// differ only in a counter or a date. A short run of digits becomes one `0`, so `db-9` matches
+/// `db-10`. A run of at least `MIN_DATE_DIGITS` keeps its length, so the monthly `202701` does not
+/// match the hourly `2027010913`.
 fn name_pattern(name: &OsStr) -> Vec<u8> {
     let runs = name.as_encoded_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
     let pattern_of = |run: &[u8]| {

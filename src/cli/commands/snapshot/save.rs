@@ -81,7 +81,11 @@ pub(super) fn save(
     }
     check_target(file)?;
 
-    // Identify the file that is at this path now, to notice if another `snapshot save` replaces it while this one runs. Normally, an existing file with a higher revision than the new backup suggests data loss, but a concurrently saved one may simply be newer. Allow for that only if this backup needs a quorum (`is_current`), because only then is it sure to have every write from before this command began.
+    // Identify the file that is at this path now, to notice if another `snapshot save` replaces it
+    // while this one runs. Normally, an existing file with a higher revision than the new backup
+    // suggests data loss, but a concurrently saved one may simply be newer. Allow for that only if
+    // this backup needs a quorum (`is_current`), because only then is it sure to have every write
+    // from before this command began.
     let old_version = version_of(file);
     let is_current = !source.stale && source.data_dir.is_none();
     let (staleness, summary) = file::replace_or_keep(
@@ -111,7 +115,9 @@ pub(super) fn save(
     Ok(())
 }
 
-/// Decides whether the new backup `new` may overwrite the file `old`. The old file is renamed instead if it may hold data that the new backup lacks, for example because it is from another cluster or has a higher revision.
+/// Decides whether the new backup `new` may overwrite the file `old`. The old file is renamed
+/// instead if it may hold data that the new backup lacks, for example because it is from another
+/// cluster or has a higher revision.
 fn check_old_file(old: &Path, new: &Path, has_concurrent_save: bool) -> OldFileDecision {
     match discontinuity(old, new, has_concurrent_save) {
         Ok(warning) => OldFileDecision::decide(warning, || proof_of_loss(old, new)),
@@ -162,7 +168,9 @@ fn discontinuity(
     }))
 }
 
-/// Returns a message if the backup `new` has fewer than half as many keys without a lease as the backup `old`, or if the keys cannot be counted. The cluster may then have lost data, so the caller keeps `old` permanently. Keys with a lease are ignored, because they come and go.
+/// Returns a message if the backup `new` has fewer than half as many keys without a lease as the
+/// backup `old`, or if the keys cannot be counted. The cluster may then have lost data, so the
+/// caller keeps `old` permanently. Keys with a lease are ignored, because they come and go.
 fn proof_of_loss(old: &Path, new: &Path) -> Option<String> {
     let count = |path: &Path| {
         backup::count_unleased_keys(File::open(path)?, memory_limit_bytes(0), &progress())
@@ -219,7 +227,8 @@ fn copy(
     let copied = match source.salvage {
         None => files::copy_stopped(dir, out),
         Some(extent) => files::salvage(dir, extent.into(), out, |finding| {
-            // `salvage` reports each problem that it finds in the corrupt data directory. Ignore a failure to print one, so that a closed stderr does not abort the backup.
+            // `salvage` reports each problem that it finds in the corrupt data directory. Ignore a
+            // failure to print one, so that a closed stderr does not abort the backup.
             let _ = writeln!(io::stderr(), "{finding}");
         })
         .map(|()| None),
@@ -235,7 +244,9 @@ fn download(
     out: &mut impl Write,
     name: &Path,
 ) -> Result<(), CliError> {
-    // If the cluster is unavailable, suggest `--stale`, which needs no quorum but may miss recent writes. Suggest another file name with it, so that such a backup does not replace a more complete one.
+    // If the cluster is unavailable, suggest `--stale`, which needs no quorum but may miss recent
+    // writes. Suggest another file name with it, so that such a backup does not replace a more
+    // complete one.
     let advice = client.advice("snapshot save").operand("stale.mokv").flag("stale");
     client.run(async |client| {
         let mut backup = if is_stale {

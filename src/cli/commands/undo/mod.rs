@@ -60,7 +60,9 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         writes::find_ended_leases(client, &CallLimiter::default(), scan.leases()).await?;
     let mut steps = scan.plan(&ended_leases, args.policy());
 
-    // Without `--until`, the undo by default only puts back keys that existed at the revision to return to. Keys that were created after it are meant to stay. So drop them from `steps` instead of reporting them as skipped, which would make the command fail.
+    // Without `--until`, the undo by default only puts back keys that existed at the revision to
+    // return to. Keys that were created after it are meant to stay. So drop them from `steps`
+    // instead of reporting them as skipped, which would make the command fail.
     let is_newer = |step: &mut UndoStep| {
         range.until.is_none() && step.before.is_none() && !step.action.is_write()
     };
@@ -96,7 +98,9 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let result =
         writes::write(client, &mut steps, &progress, args.policy(), args.client.timeout).await;
 
-    // `writes::write` has marked as skipped any key that another client changed, or whose lease ended, after the changes were listed above. Keep only those keys in `steps`, to tell the user that they were not reverted.
+    // `writes::write` has marked as skipped any key that another client changed, or whose lease
+    // ended, after the changes were listed above. Keep only those keys in `steps`, to tell the user
+    // that they were not reverted.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions = progress
@@ -123,7 +127,8 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 fn no_change_error(revision: u64, args: &UndoArgs) -> CliError {
     let list = args.client.advice("undo").flag("list");
     match args.prefix() {
-        // No `--prefix` was given, and every revision changes at least one key. So finding no change means that the history being read lacks this revision's events.
+        // No `--prefix` was given, and every revision changes at least one key. So finding no
+        // change means that the history being read lacks this revision's events.
         [] => failed!(
             "found no change in revision {revision}, so nothing was written; check it with `{list}`, or \
              give an archive or a backup that has it in --from"
@@ -137,7 +142,10 @@ fn no_change_error(revision: u64, args: &UndoArgs) -> CliError {
     }
 }
 
-/// Fails if any key was not reverted because it was written again later or its lease has ended. The error suggests a command that reverts those keys too. With `--overwrite`, that command would also delete the `newer_key_count` keys that were created after the revision to return to, so the error warns of that.
+/// Fails if any key was not reverted because it was written again later or its lease has ended. The
+/// error suggests a command that reverts those keys too. With `--overwrite`, that command would
+/// also delete the `newer_key_count` keys that were created after the revision to return to, so the
+/// error warns of that.
 fn check_skips<'a>(
     skipped: impl Iterator<Item = &'a UndoStep>,
     newer_key_count: usize,
@@ -282,11 +290,14 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
     let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
     let mut history = client.history(request).await?;
-    // The revision that is being counted, as (its first event, number of puts, number of deletes). Its events may span several watch responses, so it is printed only when the next revision begins or the history ends.
+    // The revision that is being counted, as (its first event, number of puts, number of deletes).
+    // Its events may span several watch responses, so it is printed only when the next revision
+    // begins or the history ends.
     let mut pending_revision: Option<(Event, u64, u64)> = None;
     while let Some(step) = history.next_kept().await? {
         let Past::Events(events) = step else {
-            // A compaction has overtaken the watch. The remaining events of the revision that was being counted may be lost, so discard its counts instead of printing wrong ones.
+            // A compaction has overtaken the watch. The remaining events of the revision that was
+            // being counted may be lost, so discard its counts instead of printing wrong ones.
             pending_revision = None;
             continue;
         };

@@ -30,7 +30,9 @@ impl From<UndoTooLarge> for CliError {
     }
 }
 
-/// Collects what `mokv undo` needs to compute its writes, for the keys with the prefix: their versions before the revisions to undo, and their current versions. The old versions come from the cluster's history, or from the backup or archive in `--from`.
+/// Collects what `mokv undo` needs to compute its writes, for the keys with the prefix: their
+/// versions before the revisions to undo, and their current versions. The old versions come from
+/// the cluster's history, or from the backup or archive in `--from`.
 pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoScan, CliError> {
     let prefix = args.prefix();
     // Call the cluster first, so that a wrong endpoint or user fails before a large file is read.
@@ -44,7 +46,9 @@ pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoSc
         HistorySource::Archive(archive) => scan_archive(&archive, args, cluster_id)?,
     };
 
-    // Read the keys' current versions from the cluster. If the backup or archive has shown which keys the undone revisions changed, read only from the first to the last of those. Otherwise read the whole prefix.
+    // Read the keys' current versions from the cluster. If the backup or archive has shown which
+    // keys the undone revisions changed, read only from the first to the last of those. Otherwise
+    // read the whole prefix.
     let keys = match scan.bounds() {
         Some((first, last)) => Keys::between(first, [&last[..], &[0]].concat()),
         None if scan.is_empty() => return Ok(scan),
@@ -60,7 +64,9 @@ pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoSc
     bar.finish_and_clear();
 
     if let Some(until) = scan.range.until {
-        // A key that is missing now may have been deleted on purpose after `until`, the last revision to undo. Read the later deletes from the cluster's history, so that the undo does not bring such a key back.
+        // A key that is missing now may have been deleted on purpose after `until`, the last
+        // revision to undo. Read the later deletes from the cluster's history, so that the undo
+        // does not bring such a key back.
         let request = WatchCreateRequest::new(keys).deletes_only();
         let mut history =
             client.history(request.start_revision(scanned_until.max(until) + 1)).await?;
@@ -74,7 +80,9 @@ pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoSc
     Ok(scan)
 }
 
-/// Collects the old and the current versions of the changed keys from the cluster's own history, starting at the first revision to undo. One watch with `prev_kv` yields both: a key's first event has the version to restore, and its last event has the current one.
+/// Collects the old and the current versions of the changed keys from the cluster's own history,
+/// starting at the first revision to undo. One watch with `prev_kv` yields both: a key's first
+/// event has the version to restore, and its last event has the current one.
 async fn scan_history(
     client: &Client,
     args: &UndoArgs,
@@ -92,7 +100,10 @@ async fn scan_history(
             range.base
         )
     };
-    // An event that modifies an existing key but has no `prev_kv` normally means that the old version was compacted, so the undo must fail. The exception is a key that one transaction creates and then deletes. To recognize that, `created` holds the keys that were created in `revision`, the revision being read.
+    // An event that modifies an existing key but has no `prev_kv` normally means that the old
+    // version was compacted, so the undo must fail. The exception is a key that one transaction
+    // creates and then deletes. To recognize that, `created` holds the keys that were created in
+    // `revision`, the revision being read.
     let mut revision = 0;
     let mut created = BTreeSet::new();
     let mut add = |Event { kv, prev_kv, .. }| {
@@ -128,14 +139,19 @@ async fn scan_history(
     }
     bar.finish_and_clear();
 
-    // Check that `range.base`, the revision that the keys return to, is not compacted. The watch above started one revision later. If exactly that one was the compacted revision, the watch succeeded but silently missed its deletes.
+    // Check that `range.base`, the revision that the keys return to, is not compacted. The watch
+    // above started one revision later. If exactly that one was the compacted revision, the watch
+    // succeeded but silently missed its deletes.
     match client.range(RangeRequest::new(keys).at_revision(range.base).count_only()).await {
         Err(error) if error.is_compacted() => Err(compacted_error(None)),
         checked => Ok(checked.map(|_| scan)?),
     }
 }
 
-/// Reads from a backup the versions that the keys had before the revisions to undo. If the backup also covers those revisions, reads all its later changes too. Returns the collected versions, to which the caller adds the current ones, and the last revision whose changes were read, or 0 if none were.
+/// Reads from a backup the versions that the keys had before the revisions to undo. If the backup
+/// also covers those revisions, reads all its later changes too. Returns the collected versions, to
+/// which the caller adds the current ones, and the last revision whose changes were read, or 0 if
+/// none were.
 fn scan_backup(
     opened: &mut OpenedBackup,
     args: &UndoArgs,
@@ -163,18 +179,27 @@ fn scan_backup(
     Ok((scan, if has_changes { last } else { 0 }))
 }
 
-/// Reads from a backup archive the versions that the keys had before the revisions to undo. If `--until` or `--revision` ends those revisions, reads the archived changes from there on too. Returns the collected versions, to which the caller adds the current ones, and the last revision whose changes were read, or 0 if none were.
+/// Reads from a backup archive the versions that the keys had before the revisions to undo. If
+/// `--until` or `--revision` ends those revisions, reads the archived changes from there on too.
+/// Returns the collected versions, to which the caller adds the current ones, and the last revision
+/// whose changes were read, or 0 if none were.
 fn scan_archive(
     archive: &ArchiveHandle,
     args: &UndoArgs,
     cluster_id: u64,
 ) -> Result<(UndoScan, u64), CliError> {
-    // Convert the start and the end of the revisions to undo, which may be given as times, into revisions. `undo_range` calls the closure for the start first. An archive can hold the histories of several clusters, so `located` remembers the one that has the start, and the end is looked up in the same one.
+    // Convert the start and the end of the revisions to undo, which may be given as times, into
+    // revisions. `undo_range` calls the closure for the start first. An archive can hold the
+    // histories of several clusters, so `located` remembers the one that has the start, and the end
+    // is looked up in the same one.
     let mut located = None::<(ArchiveListing<'_>, ResolvedPoint)>;
     let range = args.undo_range(None, |point| {
         if let Some((listing, base)) = &located {
             let until = listing.locate(Some(point))?;
-            // Between the start and the end of the revisions to undo, the archiving process reconnected, and could not prove that the cluster still had the same history. Rebuild the store at the end revision only as a test: that fails if the later changes do not fit the earlier data.
+            // Between the start and the end of the revisions to undo, the archiving process
+            // reconnected, and could not prove that the cluster still had the same history. Rebuild
+            // the store at the end revision only as a test: that fails if the later changes do not
+            // fit the earlier data.
             if until.replay_path.is_some() && until.replay_path != base.replay_path {
                 OpenedBackup::from_archive(listing, &until)?;
             }
@@ -221,7 +246,10 @@ fn scan_archive(
         };
         scan_log(base.revision + 1, until)?;
 
-        // The changes after the last revision to undo are needed only to find keys that were later deleted on purpose. If they cannot be read, continue with a warning. The undo may then bring such keys back, but it overwrites no newer value, because it also checks each key's current version.
+        // The changes after the last revision to undo are needed only to find keys that were later
+        // deleted on purpose. If they cannot be read, continue with a warning. The undo may then
+        // bring such keys back, but it overwrites no newer value, because it also checks each key's
+        // current version.
         if let Err(error) = scan_log(until + 1, catalog.revisions().1) {
             warning!("keys that were deleted again later may return: {error}");
         }
@@ -230,7 +258,9 @@ fn scan_archive(
     Ok((scan, scanned_until))
 }
 
-/// Records in `scan` a put or delete from the revisions to undo or a later one, unless its key is outside `--prefix`. These changes show which keys to revert, and which were written again afterwards.
+/// Records in `scan` a put or delete from the revisions to undo or a later one, unless its key is
+/// outside `--prefix`. These changes show which keys to revert, and which were written again
+/// afterwards.
 fn add_change(scan: &mut UndoScan, change: &KeyValue, args: &UndoArgs) -> Result<(), CliError> {
     if change.key.starts_with(args.prefix()) {
         scan.add_change(change_of(change))?;
@@ -238,7 +268,8 @@ fn add_change(scan: &mut UndoScan, change: &KeyValue, args: &UndoArgs) -> Result
     Ok(())
 }
 
-/// Records in `scan` the values that the undo restores: the versions that the keys under `--prefix` had in the backup just before the first revision to undo.
+/// Records in `scan` the values that the undo restores: the versions that the keys under `--prefix`
+/// had in the backup just before the first revision to undo.
 fn add_old_versions(
     scan: &mut UndoScan,
     opened: &mut OpenedBackup,

@@ -32,7 +32,9 @@ use crate::cli::leases::seconds_left;
 use crate::cli::output::key_progress_bar;
 use crate::server::MAX_TXN_BYTES;
 
-/// How often `mokv undo` tries to revert all keys in one atomic transaction, before it falls back to several. An attempt fails if another client concurrently writes any key between the first and the last key to revert.
+/// How often `mokv undo` tries to revert all keys in one atomic transaction, before it falls back
+/// to several. An attempt fails if another client concurrently writes any key between the first and
+/// the last key to revert.
 const MAX_ATTEMPTS: usize = 5;
 
 /// The writes that the undo has made so far. It is also reported after a failure.
@@ -53,7 +55,9 @@ impl UndoProgress {
     }
 }
 
-/// The write that reverts one key, and whether a batch has already applied or skipped it. If a storage quota rejects a batch, the undo retries in another order, and `is_done` keeps it from repeating finished writes.
+/// The write that reverts one key, and whether a batch has already applied or skipped it. If a
+/// storage quota rejects a batch, the undo retries in another order, and `is_done` keeps it from
+/// repeating finished writes.
 struct PendingUndoStep<'a> {
     step: &'a mut UndoStep,
     is_done: bool,
@@ -69,7 +73,10 @@ impl BatchedWrite for &mut PendingUndoStep<'_> {
     }
 }
 
-/// Executes the puts and deletes in `steps`, which must be sorted by key, in one transaction if possible and otherwise in batches. If another client has changed a key since the undo read it, or its lease has ended, the key is not written, and its `action` is set to a skip for the caller to report.
+/// Executes the puts and deletes in `steps`, which must be sorted by key, in one transaction if
+/// possible and otherwise in batches. If another client has changed a key since the undo read it,
+/// or its lease has ended, the key is not written, and its `action` is set to a skip for the caller
+/// to report.
 pub(super) async fn write(
     client: &Client,
     steps: &mut [UndoStep],
@@ -110,12 +117,16 @@ pub(super) async fn write(
         }
     }
 
-    // The storage quota of a key prefix has rejected a write. Make the deletes and the puts that do not enlarge a value first, because they may free the space that the other puts need.
+    // The storage quota of a key prefix has rejected a write. Make the deletes and the puts that do
+    // not enlarge a value first, because they may free the space that the other puts need.
     write_matching(|step| !step.grows).await?;
     write_matching(|step| step.grows).await
 }
 
-/// Tries to revert all keys atomically, in one transaction, and returns its revision. Returns `None` if nothing was written and the caller must use several transactions. That happens if the request is too large, if a needed lease has ended, or if the key range that it must compare has too many keys or keeps being written.
+/// Tries to revert all keys atomically, in one transaction, and returns its revision. Returns
+/// `None` if nothing was written and the caller must use several transactions. That happens if the
+/// request is too large, if a needed lease has ended, or if the key range that it must compare has
+/// too many keys or keeps being written.
 async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option<u64>, Error> {
     if steps.len() > MAX_GUARDED_KEYS
         || steps.iter().map(UndoStep::bytes).sum::<usize>() > MAX_TXN_BYTES
@@ -123,7 +134,8 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
         return Ok(None);
     }
 
-    // First try the simplest form: a transaction without nesting that compares the `mod_revision` of every key that it writes.
+    // First try the simplest form: a transaction without nesting that compares the `mod_revision`
+    // of every key that it writes.
     let (guards, writes) = guards_and_writes(steps);
     if let Some(response) =
         send(client, flat_txn(&guards, &writes)).await?.filter(|sent| sent.succeeded)
@@ -131,12 +143,16 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
         return Ok(Some(response.revision()));
     }
 
-    // That transaction was rejected, or a key has changed. Group the writes into nested transactions, which fit more of them but leave no room for a compare per key. Detect concurrent puts with one compare over the range from the first to the last key instead.
+    // That transaction was rejected, or a key has changed. Group the writes into nested
+    // transactions, which fit more of them but leave no room for a compare per key. Detect
+    // concurrent puts with one compare over the range from the first to the last key instead.
     let first = &steps[0].key;
     let last = &steps[steps.len() - 1].key;
     let range = Keys::between(first, [&last[..], &[0]].concat());
     for _ in 0..MAX_ATTEMPTS {
-        // The range compare fails if any key in the range was written after `revision`. Read the keys again to get a recent one: the first read may be old, because the user was asked for confirmation in between.
+        // The range compare fails if any key in the range was written after `revision`. Read the
+        // keys again to get a recent one: the first read may be old, because the user was asked for
+        // confirmation in between.
         let Some(revision) = skip_changed(client, range.clone(), steps).await? else { break };
 
         let (mut guards, writes) = guards_and_writes(steps);
@@ -150,7 +166,10 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
     Ok(None)
 }
 
-/// Returns a `mod_revision` compare and a put or delete for each key that is not skipped. The compares of existing keys come first, because a very large transaction includes only the first compares and relies on one range compare for the rest. That range compare detects a concurrent put, but not the delete of an existing key.
+/// Returns a `mod_revision` compare and a put or delete for each key that is not skipped. The
+/// compares of existing keys come first, because a very large transaction includes only the first
+/// compares and relies on one range compare for the rest. That range compare detects a concurrent
+/// put, but not the delete of an existing key.
 fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
     let writes = steps.iter().copied().map(operation).collect();
@@ -158,7 +177,9 @@ fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     (steps.into_iter().map(guard).collect(), writes)
 }
 
-/// Sends a transaction that reverts all keys at once. Returns `None` if the server rejects it as too large or because a lease no longer exists. The caller then falls back to smaller transactions, which handle both cases.
+/// Sends a transaction that reverts all keys at once. Returns `None` if the server rejects it as
+/// too large or because a lease no longer exists. The caller then falls back to smaller
+/// transactions, which handle both cases.
 async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse>, Error> {
     match send_large_txn(client, request).await {
         Err(error) if exceeds_limits(&error) || error.is_not_found() => Ok(None),
@@ -166,7 +187,10 @@ async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse
     }
 }
 
-/// Reads the keys in `range` again, and marks as skipped each entry of `steps` whose key another client has changed since the undo first read it. Returns the revision of this read. Returns `None` if the range has more keys than one compare may cover, or if a compaction interrupts the read.
+/// Reads the keys in `range` again, and marks as skipped each entry of `steps` whose key another
+/// client has changed since the undo first read it. Returns the revision of this read. Returns
+/// `None` if the range has more keys than one compare may cover, or if a compaction interrupts the
+/// read.
 async fn skip_changed(
     client: &Client,
     range: Keys,
@@ -194,7 +218,10 @@ async fn skip_changed(
     Ok(Some(pages.revision()))
 }
 
-/// Reverts the keys of `batch` in one transaction. Each write is a nested transaction with its own `mod_revision` compare, so a key that another client has changed is marked as skipped without failing the others. A key whose lease has ended is skipped too, unless `policy` allows writing it without the lease.
+/// Reverts the keys of `batch` in one transaction. Each write is a nested transaction with its own
+/// `mod_revision` compare, so a key that another client has changed is marked as skipped without
+/// failing the others. A key whose lease has ended is skipped too, unless `policy` allows writing
+/// it without the lease.
 async fn write_batch(
     client: &Client,
     calls: &CallLimiter,
@@ -212,7 +239,9 @@ async fn write_batch(
             response => break response?,
         }
 
-        // A put with a lease that no longer exists fails the whole transaction. Find those leases, and retry with their keys skipped or, with `--drop-ended-leases`, written without a lease.
+        // A put with a lease that no longer exists fails the whole transaction. Find those leases,
+        // and retry with their keys skipped or, with `--drop-ended-leases`, written without a
+        // lease.
         let ended_leases = find_ended_leases(
             client,
             calls,

@@ -18,7 +18,9 @@ use crate::cli::exit::{CliError, CliExitCode, note, warning};
 /// A put or a delete that `mokv watch` prints, or runs the user's command for.
 pub(super) struct ReportedEvent {
     pub(super) event: Event,
-    /// With `--initial`, the watch first reports the existing values. For those, this counts down to 1, so that the user's command can tell when it has seen them all. It is 0 for any later change.
+    /// With `--initial`, the watch first reports the existing values. For those, this counts down
+    /// to 1, so that the user's command can tell when it has seen them all. It is 0 for any later
+    /// change.
     pub(super) initial_remaining: usize,
 }
 
@@ -26,7 +28,8 @@ pub(super) struct ReportedEvent {
 pub(super) struct ReportedEventStream {
     source: WatchEventSource,
     queue: std::vec::IntoIter<Event>,
-    /// True while `queue` holds the existing values that `--initial` reports first, rather than later changes. Only those events get a non-zero `initial_remaining`.
+    /// True while `queue` holds the existing values that `--initial` reports first, rather than
+    /// later changes. Only those events get a non-zero `initial_remaining`.
     is_initial: bool,
 }
 

@@ -229,7 +229,8 @@ async fn run_for_each(
     Ok(0)
 }
 
-/// Returns advice on how to restart `mokv watch` without missing `change`, after the user's command failed or could not be run for it.
+/// Returns advice on how to restart `mokv watch` without missing `change`, after the user's command
+/// failed or could not be run for it.
 fn resume_advice(change: &ReportedEvent, args: &WatchArgs) -> String {
     if args.initial {
         "start the watch again to begin with the present values".to_owned()

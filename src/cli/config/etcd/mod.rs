@@ -61,7 +61,10 @@ pub(crate) fn plan(
         flags = flags.replaced_by_file(path, &yaml)?;
     }
 
-    // `--initial-cluster` and `--initial-cluster-state` matter only at a member's first start, so a mistake in them must not prevent a restart. If etcd's flags cannot be translated into settings, retry as for a restart, which ignores those two. The first error is still returned below, unless the data directory already knows the cluster's members.
+    // `--initial-cluster` and `--initial-cluster-state` matter only at a member's first start, so a
+    // mistake in them must not prevent a restart. If etcd's flags cannot be translated into
+    // settings, retry as for a restart, which ignores those two. The first error is still returned
+    // below, unless the data directory already knows the cluster's members.
     let mut first_start_errors = Vec::from_iter(flags.unsupported().map(|(_, error)| error));
     let mut plan = translate(&flags, env).or_else(|error| {
         first_start_errors.push(error.clone());
@@ -95,7 +98,9 @@ pub(crate) fn plan(
     Ok(plan)
 }
 
-/// Handles flag errors that are fatal only for some data directories. If `is_tolerated` returns true for the server's settings, for example because the directory comes from etcd, adds `errors` to the warnings of `plan`, each prefixed with `reason`. Otherwise returns the first error.
+/// Handles flag errors that are fatal only for some data directories. If `is_tolerated` returns
+/// true for the server's settings, for example because the directory comes from etcd, adds `errors`
+/// to the warnings of `plan`, each prefixed with `reason`. Otherwise returns the first error.
 fn downgrade_to_warnings(
     plan: &mut TranslatedFlags,
     errors: Vec<String>,

@@ -45,7 +45,9 @@ pub(crate) struct EtcdFlags {
     /// For the "ignored" warning: unknown variables and keys, and flags that a config file has
     /// overridden.
     pub(super) unused: Vec<String>,
-    /// An error message for each security option that is set but has no effect, here as in etcd, such as a TLS flag that a config file overrides. These errors stop the start, unless the data directory comes from etcd.
+    /// An error message for each security option that is set but has no effect, here as in etcd,
+    /// such as a TLS flag that a config file overrides. These errors stop the start, unless the
+    /// data directory comes from etcd.
     pub(super) unenforced: Vec<String>,
 }
 
@@ -91,7 +93,8 @@ impl EtcdFlags {
             let variable = variable.to_string_lossy();
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             if name == "ROOT_PASSWORD" {
-                // The start script of some etcd container images enables authentication if ETCD_ROOT_PASSWORD is set. mökv does not, so warn that the variable is ignored.
+                // The start script of some etcd container images enables authentication if
+                // ETCD_ROOT_PASSWORD is set. mökv does not, so warn that the variable is ignored.
                 self.unused.push(format!("{variable} (access control needs `mokv auth enable`)"));
                 continue;
             }
@@ -111,7 +114,10 @@ impl EtcdFlags {
                 self.set(flag, SettingValue::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
-                // A command-line flag and its `ETCD_*` variable have different values, which is an error. With a config file, neither value is used. The conflict is then an error only if the variable asks for a security feature, which must not be dropped silently.
+                // A command-line flag and its `ETCD_*` variable have different values, which is an
+                // error. With a config file, neither value is used. The conflict is then an error
+                // only if the variable asks for a security feature, which must not be dropped
+                // silently.
                 if !has_file || flag.requests_protection(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
@@ -128,7 +134,9 @@ impl EtcdFlags {
         let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
         let mut file =
             EtcdFlags { unused: std::mem::take(&mut self.unused), ..EtcdFlags::default() };
-        // etcd reads only the first document of a YAML file, and ignores the command line and the variables if there is a file. `self` holds those ignored values, so add the later documents to it. The second loop below reports everything in `self` as having no effect.
+        // etcd reads only the first document of a YAML file, and ignores the command line and the
+        // variables if there is a file. `self` holds those ignored values, so add the later
+        // documents to it. The second loop below reports everything in `self` as having no effect.
         for (number, document) in (1..).zip(&documents) {
             match number {
                 1 => file.add_section(&format!("{path}: "), None, document)?,
@@ -144,7 +152,9 @@ impl EtcdFlags {
         Ok(file)
     }
 
-    /// Records that `dropped`, a value of `flag` that another value has overridden, has no effect. That is a warning, or an error with `remedy` if the value asks for a security feature. Does nothing if both values are equal.
+    /// Records that `dropped`, a value of `flag` that another value has overridden, has no effect.
+    /// That is a warning, or an error with `remedy` if the value asks for a security feature. Does
+    /// nothing if both values are equal.
     fn drop_value(&mut self, flag: EtcdFlag, dropped: &SettingValue, remedy: &str) {
         if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
             return;
@@ -178,7 +188,9 @@ impl EtcdFlags {
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-                // In the section `peer-transport-security`, keys have no `peer-` prefix, and etcd silently ignores one such as `peer-cert-file`. Apply it anyway, because its author clearly wanted that TLS option.
+                // In the section `peer-transport-security`, keys have no `peer-` prefix, and etcd
+                // silently ignores one such as `peer-cert-file`. Apply it anyway, because its
+                // author clearly wanted that TLS option.
                 ("peer-", _) if key.starts_with("peer-") && !is_off => key.to_owned(),
                 (prefix, key) => format!("{prefix}{key}"),
             };
@@ -228,7 +240,9 @@ impl EtcdFlags {
         Ok(self.values.insert(flag.name, SettingValue { text: text.to_owned(), origin }))
     }
 
-    /// Returns a copy of the flags without `--initial-cluster`, and with `--initial-cluster-state=existing`. A member that has data needs neither flag, so it can restart with this copy even if their values are invalid.
+    /// Returns a copy of the flags without `--initial-cluster`, and with
+    /// `--initial-cluster-state=existing`. A member that has data needs neither flag, so it can
+    /// restart with this copy even if their values are invalid.
     pub(super) fn for_restart(&self) -> EtcdFlags {
         let mut flags = self.clone();
         flags.values.remove("initial-cluster");

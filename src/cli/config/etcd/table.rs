@@ -14,11 +14,15 @@ pub(super) struct EtcdFlag {
 pub(super) enum EtcdFlagEffect {
     /// Translated into a mökv setting.
     Mapped,
-    /// Translated into a mökv setting that concerns security, such as TLS. If such a flag is set but cannot take effect, the server does not start. With a data directory that etcd has created, it only warns, so that a migration is not interrupted.
+    /// Translated into a mökv setting that concerns security, such as TLS. If such a flag is set
+    /// but cannot take effect, the server does not start. With a data directory that etcd has
+    /// created, it only warns, so that a migration is not interrupted.
     Security,
     /// Has no effect, and is listed in a warning.
     Ignored,
-    /// The flag asks for a feature that mökv lacks, such as proxy mode. That is an error at a member's first start, and only a warning once its data directory knows the cluster. The string tells the user what to do instead.
+    /// The flag asks for a feature that mökv lacks, such as proxy mode. That is an error at a
+    /// member's first start, and only a warning once its data directory knows the cluster. The
+    /// string tells the user what to do instead.
     Unsupported(&'static str),
 }
 
@@ -166,7 +170,9 @@ impl EtcdFlag {
         (!self.is_default(text) && !matches!(text, "false" | "off")).then_some(remedy)
     }
 
-    /// Returns whether `text` is empty or etcd's default value for this flag. Start scripts often set flags to their defaults, such as `--proxy=off`. Such a value must not be rejected as a request for an unsupported or ineffective feature.
+    /// Returns whether `text` is empty or etcd's default value for this flag. Start scripts often
+    /// set flags to their defaults, such as `--proxy=off`. Such a value must not be rejected as a
+    /// request for an unsupported or ineffective feature.
     fn is_default(self, text: &str) -> bool {
         let default = DEFAULTS.iter().find(|(name, _)| *name == self.name).map(|(_, value)| *value);
         text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))

@@ -16,7 +16,8 @@ pub(super) struct PortTlsFlags {
     prefix: &'static str,
     crl: &'static str,
     allowed_hosts: &'static str,
-    /// The flags that only this port has and that require its trusted CA file, besides `crl` and `allowed_hosts`.
+    /// The flags that only this port has and that require its trusted CA file, besides `crl` and
+    /// `allowed_hosts`.
     extra_flags: &'static [&'static str],
 }
 
@@ -39,9 +40,13 @@ pub(super) const PEER: PortTlsFlags = PortTlsFlags {
 impl PortTlsFlags {
     /// Returns the TLS configuration of this port (client or peer), or `None` if it uses no TLS.
     ///
-    /// A port uses TLS if it has an `https` URL. The peer port also does if it has a certificate but only `http` URLs: etcd's procedure for enabling TLS adds the certificates first, and changes the URLs later.
+    /// A port uses TLS if it has an `https` URL. The peer port also does if it has a certificate
+    /// but only `http` URLs: etcd's procedure for enabling TLS adds the certificates first, and
+    /// changes the URLs later.
     ///
-    /// etcd starts despite some TLS flags that have no effect, such as `--cert-file` without an `https` URL. The errors about those are appended to `unenforced`, so that the caller can decide whether they are fatal.
+    /// etcd starts despite some TLS flags that have no effect, such as `--cert-file` without an
+    /// `https` URL. The errors about those are appended to `unenforced`, so that the caller can
+    /// decide whether they are fatal.
     ///
     /// The paths of a self-signed certificate are relative to the data directory.
     pub(super) fn tls(
@@ -86,7 +91,9 @@ impl PortTlsFlags {
         let mut tls = TlsConfig { hosts, ..protocols };
         let peer_ca = if self.name == PEER.name { flags.enabled(&ca) } else { None };
         match needs(first_on(&flags_needing_ca), &ca).and(needs(peer_ca, &cert)) {
-            // A TLS flag lacks the CA or certificate file that it depends on. With `--auto-tls` or `--peer-auto-tls`, etcd ignores such a flag and starts. So only record the error: it becomes a warning if the data directory comes from etcd, and is fatal otherwise.
+            // A TLS flag lacks the CA or certificate file that it depends on. With `--auto-tls` or
+            // `--peer-auto-tls`, etcd ignores such a flag and starts. So only record the error: it
+            // becomes a warning if the data directory comes from etcd, and is fatal otherwise.
             Err(error) if flags.enabled(&cert).is_none() && flags.enabled(&auto).is_some() => {
                 unenforced.push(error);
             }
@@ -134,9 +141,11 @@ impl PortTlsFlags {
         Ok(tls)
     }
 
-    /// Configures `tls` for etcd's `--auto-tls` or `--peer-auto-tls`: a self-signed certificate at etcd's paths, below `fixtures/` in the data directory.
+    /// Configures `tls` for etcd's `--auto-tls` or `--peer-auto-tls`: a self-signed certificate at
+    /// etcd's paths, below `fixtures/` in the data directory.
     ///
-    /// If `auto-tls/` has a certificate and key, the server uses those instead. The key that etcd leaves in `fixtures/` is on the curve P-521, which is slow and which some clients lack.
+    /// If `auto-tls/` has a certificate and key, the server uses those instead. The key that etcd
+    /// leaves in `fixtures/` is on the curve P-521, which is slow and which some clients lack.
     fn use_self_signed(&self, tls: &mut TlsConfig, flag: String, years: u16) {
         let port = self.name;
         tls.self_signed_years = Some(years);

@@ -1,8 +1,14 @@
 //! Translates etcd's flags into the settings of a server.
 //!
-//! Most flags become text in a *layer*: the unparsed values of mökv's own settings, each with the flag that it came from, so that errors name that flag. The layer is then merged with the `MOKV_*` variables and parsed as for `mokv serve`. Listeners and TLS have no such settings, and are set directly.
+//! Most flags become text in a *layer*: the unparsed values of mökv's own settings, each with the
+//! flag that it came from, so that errors name that flag. The layer is then merged with the
+//! `MOKV_*` variables and parsed as for `mokv serve`. Listeners and TLS have no such settings, and
+//! are set directly.
 //!
-//! etcd takes a list of URLs where mökv needs one address for peers to dial, and one for clients. `EtcdUrl::best` picks it: the first URL that is neither a loopback address nor a Unix socket, if there is one. The addresses of the other members in `--initial-cluster` become the *seeds*, the peers that a member contacts to find its cluster.
+//! etcd takes a list of URLs where mökv needs one address for peers to dial, and one for clients.
+//! `EtcdUrl::best` picks it: the first URL that is neither a loopback address nor a Unix socket, if
+//! there is one. The addresses of the other members in `--initial-cluster` become the *seeds*, the
+//! peers that a member contacts to find its cluster.
 
 use std::ffi::OsString;
 
@@ -25,7 +31,9 @@ use crate::server::{
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// etcd's default for `--quota-backend-bytes`. Without that flag, mökv sets no quota on the current keys and values. It uses this size only as the amount of MVCC history that it may keep while memory is free.
+/// etcd's default for `--quota-backend-bytes`. Without that flag, mökv sets no quota on the current
+/// keys and values. It uses this size only as the amount of MVCC history that it may keep while
+/// memory is free.
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 /// The `--initial-cluster` of etcd's sample config files. It means a single-member cluster,
 /// whatever the member's name.
@@ -57,16 +65,20 @@ pub(crate) struct TranslatedFlags {
     pub(crate) log_output: Option<String>,
     /// The config file, if one has replaced the flags and variables.
     pub(crate) config_file: Option<String>,
-    /// The names of the flags, variables and values that were given but that mökv ignores, such as `--snapshot-count`. A warning lists them, so that the operator does not rely on them.
+    /// The names of the flags, variables and values that were given but that mökv ignores, such as
+    /// `--snapshot-count`. A warning lists them, so that the operator does not rely on them.
     pub(crate) ignored: Vec<String>,
-    /// An error message for each security flag that has no effect, such as `--cert-file` without an `https` URL. etcd would start despite them. mökv does so only if the data directory comes from etcd.
+    /// An error message for each security flag that has no effect, such as `--cert-file` without an
+    /// `https` URL. etcd would start despite them. mökv does so only if the data directory comes
+    /// from etcd.
     pub(super) unenforced: Vec<String>,
 }
 
 /// The partial result of a translation, which each group of etcd's flags adds to.
 struct FlagTranslator<'a> {
     flags: &'a EtcdFlags,
-    /// The unparsed values of the mökv settings that were derived from etcd's flags. They override the `MOKV_*` variables for the same settings.
+    /// The unparsed values of the mökv settings that were derived from etcd's flags. They override
+    /// the `MOKV_*` variables for the same settings.
     layer: SettingsLayer,
     /// The listeners, advertised URLs and TLS, which are set directly instead of through `layer`.
     network: NetworkSettings,
@@ -127,7 +139,8 @@ pub(super) fn translate(
             quota_bytes: given_quota(flags)?.unwrap_or(0),
             retention: retention(flags)?,
             membership: MembershipPolicy {
-                // Match etcd: never remove a dead member automatically (a timeout of 0), and let an operator remove voters until only one is left.
+                // Match etcd: never remove a dead member automatically (a timeout of 0), and let an
+                // operator remove voters until only one is left.
                 dead_server_timeout_ms: 0,
                 min_voters: 1,
                 confirm_joins: true,
@@ -147,7 +160,9 @@ pub(super) fn translate(
         resolve_for_etcd(defaults, translator.layer, &variable)
             .map_err(|error| error.to_string())?;
 
-    // The paths of self-signed certificates are relative to the data directory, which is only known now. That includes `preferred_pair`, a second certificate and key that replace the first if their files exist.
+    // The paths of self-signed certificates are relative to the data directory, which is only known
+    // now. That includes `preferred_pair`, a second certificate and key that replace the first if
+    // their files exist.
     let tls_configs = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
     for tls in tls_configs.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         let own = [&mut tls.cert.path, &mut tls.key.path];
@@ -228,7 +243,10 @@ impl FlagTranslator<'_> {
 
         let advertised = EtcdUrl::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
-        // etcd advertises several client URLs, but mökv's own API advertises one `host:port` without a scheme. Clients that discover that address use TLS if any gRPC listener does. So take it from an `https` URL in that case, and from an `http` URL otherwise, if there is one.
+        // etcd advertises several client URLs, but mökv's own API advertises one `host:port`
+        // without a scheme. Clients that discover that address use TLS if any gRPC listener does.
+        // So take it from an `https` URL in that case, and from an `http` URL otherwise, if there
+        // is one.
         let is_https = grpc.iter().any(|url| url.is_https);
         let best =
             EtcdUrl::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
@@ -245,14 +263,18 @@ impl FlagTranslator<'_> {
         Ok(())
     }
 
-    /// Sets the peer listeners, their TLS, the address at which peers dial this member, and the addresses that it contacts to find its cluster. Returns the names and peer URLs of the other members in `--initial-cluster`.
+    /// Sets the peer listeners, their TLS, the address at which peers dial this member, and the
+    /// addresses that it contacts to find its cluster. Returns the names and peer URLs of the other
+    /// members in `--initial-cluster`.
     fn translate_peer_flags(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
         // The peer URLs come from three flags:
         // - `listening`: where this member binds, from `--listen-peer-urls`.
-        // - `advertised`: where it says that peers can dial it, from `--initial-advertise-peer-urls`.
+        // - `advertised`: where it says that peers can dial it, from
+        //   `--initial-advertise-peer-urls`.
         // - `listed`: where peers expect it, from its own entry in `--initial-cluster`.
-        // - `others`: the URLs of the remaining entries in `--initial-cluster`, which stay in `members`.
+        // - `others`: the URLs of the remaining entries in `--initial-cluster`, which stay in
+        //   `members`.
         let flags = self.flags;
         let listening = EtcdUrl::list_or(flags, "listen-peer-urls", PEER_PORT)?;
         let advertised = EtcdUrl::list(flags, ADVERTISE)?;
@@ -273,7 +295,10 @@ impl FlagTranslator<'_> {
         let all = [&listening[..], &advertised, &listed, &others].concat();
         self.listen_to_peers(&listening, &all)?;
 
-        // Choose `own`, the one URL at which peers dial this member, and the flag to name in errors about it. Use this member's URL in `--initial-cluster` if it is also advertised, or if no URL is. Otherwise use an advertised URL, which must not contradict `--initial-cluster` if there are other members. Without either flag, use a listen URL.
+        // Choose `own`, the one URL at which peers dial this member, and the flag to name in errors
+        // about it. Use this member's URL in `--initial-cluster` if it is also advertised, or if no
+        // URL is. Otherwise use an advertised URL, which must not contradict `--initial-cluster` if
+        // there are other members. Without either flag, use a listen URL.
         let (flag, own) = match (EtcdUrl::best(&listed), EtcdUrl::best(&advertised)) {
             (Some(url), None) => ("initial-cluster", url.clone()),
             (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
@@ -314,7 +339,10 @@ impl FlagTranslator<'_> {
         Ok(members.iter().map(|(name, urls)| (node_name(name), texts(urls))).collect())
     }
 
-    /// Sets the listeners for peers and their TLS. `listening` are the URLs of `--listen-peer-urls`. `all` also has the advertised peer URLs of this and every other member: their hosts go into a self-signed certificate, and an `https` URL among them requires TLS on this member.
+    /// Sets the listeners for peers and their TLS. `listening` are the URLs of
+    /// `--listen-peer-urls`. `all` also has the advertised peer URLs of this and every other
+    /// member: their hosts go into a self-signed certificate, and an `https` URL among them
+    /// requires TLS on this member.
     fn listen_to_peers(&mut self, listening: &[EtcdUrl], all: &[EtcdUrl]) -> Result<(), String> {
         const LISTEN: &str = "listen-peer-urls";
         let has_https = listening.iter().any(|url| url.is_https);
@@ -327,7 +355,9 @@ impl FlagTranslator<'_> {
         }
 
         self.network.peers = self.listeners(LISTEN, listening)?;
-        // If this member has a peer certificate, its `http` peer listeners accept both plaintext and TLS. During a rolling change to TLS, the members that have already switched to https dial this one with TLS.
+        // If this member has a peer certificate, its `http` peer listeners accept both plaintext
+        // and TLS. During a rolling change to TLS, the members that have already switched to https
+        // dial this one with TLS.
         for (_, scheme) in &mut self.network.peers {
             if tls.is_some() && *scheme != ListenerScheme::Tls {
                 *scheme = ListenerScheme::Either;
@@ -337,9 +367,13 @@ impl FlagTranslator<'_> {
         Ok(())
     }
 
-    /// Sets how this member gets a cluster at its first start. `members` is the size of the initial cluster, including this member. In a new cluster, a single member bootstraps alone, and several bootstrap together. With `--initial-cluster-state=existing`, the member only joins.
+    /// Sets how this member gets a cluster at its first start. `members` is the size of the initial
+    /// cluster, including this member. In a new cluster, a single member bootstraps alone, and
+    /// several bootstrap together. With `--initial-cluster-state=existing`, the member only joins.
     fn translate_bootstrap(&mut self, members: usize) -> Result<(), String> {
-        // A cluster that was created through etcd's discovery service (`--discovery*`) has no `--initial-cluster`. Each of its members thus looks like a single-member cluster. It must not bootstrap alone, which would create a second cluster.
+        // A cluster that was created through etcd's discovery service (`--discovery*`) has no
+        // `--initial-cluster`. Each of its members thus looks like a single-member cluster. It must
+        // not bootstrap alone, which would create a second cluster.
         let is_discovered = self.flags.unsupported().any(|(flag, _)| {
             DISCOVERY.split(' ').any(|discovery_flag| discovery_flag == flag.name)
         });
@@ -401,7 +435,8 @@ impl FlagTranslator<'_> {
         let first = outputs.next();
         let origin = flags.origin("log-outputs");
         self.ignored.extend(outputs.map(|output| format!("{} in {origin}", quote(output))));
-        // `None` means stderr. That also serves `systemd/journal`, because systemd passes a service's stderr on to the journal.
+        // `None` means stderr. That also serves `systemd/journal`, because systemd passes a
+        // service's stderr on to the journal.
         Ok(first.filter(|destination| {
             !matches!(&**destination, "default" | "stderr" | "systemd/journal")
         }))
@@ -410,8 +445,11 @@ impl FlagTranslator<'_> {
 
 /// Parses `--initial-cluster-state`. A missing flag has two results:
 ///
-/// - `None` if `--initial-cluster` lists members. The member then bootstraps with them, as by etcd's default `new`.
-/// - `Omitted` if no members are listed either. That is a new single-member cluster, unless a deployment tool has dropped both flags. So if the data directory shows that the member had begun to join a cluster, it continues to join instead of bootstrapping a second one.
+/// - `None` if `--initial-cluster` lists members. The member then bootstraps with them, as by
+///   etcd's default `new`.
+/// - `Omitted` if no members are listed either. That is a new single-member cluster, unless a
+///   deployment tool has dropped both flags. So if the data directory shows that the member had
+///   begun to join a cluster, it continues to join instead of bootstrapping a second one.
 fn initial_state(flags: &EtcdFlags) -> Result<Option<InitialState>, String> {
     match flags.get(STATE_FLAG).map(|given| &*given.text) {
         None => Ok(initial_cluster(flags)?.is_empty().then_some(InitialState::Omitted)),
@@ -456,7 +494,9 @@ fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
     let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
         (None | Some("periodic"), _) => (milliseconds(flags, RETENTION, "h")?, None),
         (Some("revision"), Some(Ok(revisions @ 1..))) => (None, Some(revisions)),
-        // With `--auto-compaction-mode=revision`, etcd also accepts a duration such as `1h` as the retention, and keeps as many revisions as that has nanoseconds. Do the same, so that such a configuration keeps its meaning.
+        // With `--auto-compaction-mode=revision`, etcd also accepts a duration such as `1h` as the
+        // retention, and keeps as many revisions as that has nanoseconds. Do the same, so that such
+        // a configuration keeps its meaning.
         (Some("revision"), _) => {
             (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
         }
@@ -468,7 +508,9 @@ fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
         }
     };
 
-    // The history may normally take a quarter of the memory limit. While the current keys leave the memory free, it may grow to `spare_bytes` if that is more. Use etcd's quota, which is how far the history could grow in etcd.
+    // The history may normally take a quarter of the memory limit. While the current keys leave the
+    // memory free, it may grow to `spare_bytes` if that is more. Use etcd's quota, which is how far
+    // the history could grow in etcd.
     let spare_bytes = match text("quota-backend-bytes") {
         // A negative quota means no limit.
         Some(quota) if quota.starts_with('-') => usize::MAX,
@@ -505,7 +547,9 @@ fn initial_cluster(flags: &EtcdFlags) -> Result<Vec<(String, Vec<EtcdUrl>)>, Str
     Ok(members)
 }
 
-/// Returns whether two URLs might name the same IP address and port. No DNS lookup is made, so a host name is assumed to match any host. This serves to reject an advertised peer URL only if it certainly contradicts `--initial-cluster`.
+/// Returns whether two URLs might name the same IP address and port. No DNS lookup is made, so a
+/// host name is assumed to match any host. This serves to reject an advertised peer URL only if it
+/// certainly contradicts `--initial-cluster`.
 fn may_be_same(a: &EtcdUrl, b: &EtcdUrl) -> bool {
     !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
 }

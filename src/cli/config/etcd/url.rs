@@ -74,7 +74,9 @@ impl EtcdUrl {
         Ok(if urls.is_empty() { vec![default] } else { urls })
     }
 
-    /// Picks the URL that other machines are most likely to reach, where mökv needs one address from a list. That is the first URL that is neither a loopback address nor a Unix socket. Falls back to a loopback URL, and then to a Unix socket.
+    /// Picks the URL that other machines are most likely to reach, where mökv needs one address
+    /// from a list. That is the first URL that is neither a loopback address nor a Unix socket.
+    /// Falls back to a loopback URL, and then to a Unix socket.
     pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a EtcdUrl>) -> Option<&'a EtcdUrl> {
         urls.into_iter()
             .min_by_key(|url| (url.is_unix, url.ip().is_some_and(|ip| ip.is_loopback())))

@@ -33,20 +33,28 @@ pub(crate) struct MembershipContext<'a, R> {
     pub(crate) cluster: Option<ClusterId>,
     /// The last configuration that was applied, and thus committed.
     pub(crate) applied: &'a Configuration,
-    /// The store's current format: the version of the rules by which it applies log entries. A server that does not support this format may not join.
+    /// The store's current format: the version of the rules by which it applies log entries. A
+    /// server that does not support this format may not join.
     pub(crate) format: StoreFormat,
     /// Access control is on in the store.
     pub(crate) has_access_control: bool,
-    /// The highest store format that the cluster may reach through an upgrade that is already logged or proposed, or that happens automatically. A joining server may have to support it in order to apply the log.
+    /// The highest store format that the cluster may reach through an upgrade that is already
+    /// logged or proposed, or that happens automatically. A joining server may have to support it
+    /// in order to apply the log.
     pub(crate) reachable_format: StoreFormat,
     /// The server may propose a configuration: it has replayed the log that it started with, and is
     /// not waiting for an upgrade of its store.
     pub(crate) may_propose: bool,
-    /// The server has caught up with some leader since its start, and is not installing a snapshot. A server that rejoined under a new id keeps its old files at least until then.
+    /// The server has caught up with some leader since its start, and is not installing a snapshot.
+    /// A server that rejoined under a new id keeps its old files at least until then.
     pub(crate) has_caught_up: bool,
-    /// The server has applied the entries that were committed before the current leader took over. Until then its store may be outdated, so decisions that depend on it must wait, such as whether access control keeps a server from joining.
+    /// The server has applied the entries that were committed before the current leader took over.
+    /// Until then its store may be outdated, so decisions that depend on it must wait, such as
+    /// whether access control keeps a server from joining.
     pub(crate) is_current: bool,
-    /// For some time, the server has had no leader and has not reached a majority of the voters. A server that has moved to a new address then contacts its former peers, and asks whether they have removed it.
+    /// For some time, the server has had no leader and has not reached a majority of the voters. A
+    /// server that has moved to a new address then contacts its former peers, and asks whether they
+    /// have removed it.
     pub(crate) lacks_majority: bool,
     pub(crate) now_ms: u64,
     /// The effects that this call has requested. The replica executes them after the call, in

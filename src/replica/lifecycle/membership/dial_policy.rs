@@ -50,7 +50,9 @@ pub(crate) enum DialPolicy {
 
 impl DialPolicy {
     pub(super) fn new(config: &ReplicaConfig, raft: &Raft) -> DialPolicy {
-        // A server that may run on a copy of a member's data directory must not dial that member's peers. If the configuration has no other member, there are no such peers, so dialing is not restricted. Servers that join later belong to this server's own cluster.
+        // A server that may run on a copy of a member's data directory must not dial that member's
+        // peers. If the configuration has no other member, there are no such peers, so dialing is
+        // not restricted. Servers that join later belong to this server's own cluster.
         let has_others = raft.configuration().members.keys().any(|id| *id != config.raft.id);
         if config.start.copy_status.may_be_copy() && has_others {
             DialPolicy::Unconfirmed
@@ -59,9 +61,12 @@ impl DialPolicy {
         }
     }
 
-    /// Allows this server to dial all members if `request` proves that it is the real member, and does not run on a copy of that member's data directory.
+    /// Allows this server to dial all members if `request` proves that it is the real member, and
+    /// does not run on a copy of that member's data directory.
     ///
-    /// The proof is a query in which another member asks whether it was removed. Such queries are sent only to the addresses in the Raft configuration, so a copy on another machine would not receive one.
+    /// The proof is a query in which another member asks whether it was removed. Such queries are
+    /// sent only to the addresses in the Raft configuration, so a copy on another machine would not
+    /// receive one.
     pub(super) fn handle_request<R>(
         &mut self,
         request: &DiscoveryRequest,
@@ -75,9 +80,14 @@ impl DialPolicy {
         }
     }
 
-    /// Returns whether this server may still be a duplicate of a member: a server that runs on a copy of that member's data directory. Such a server must stay away from the original cluster.
+    /// Returns whether this server may still be a duplicate of a member: a server that runs on a
+    /// copy of that member's data directory. Such a server must stay away from the original
+    /// cluster.
     ///
-    /// Returns false once the Raft configuration has this server's address, and that address is known to lead to this machine. That is proof enough, because a leader that may itself be a duplicate records no new addresses. Also returns false once this server is connected to a member at the address that the configuration has for that member.
+    /// Returns false once the Raft configuration has this server's address, and that address is
+    /// known to lead to this machine. That is proof enough, because a leader that may itself be a
+    /// duplicate records no new addresses. Also returns false once this server is connected to a
+    /// member at the address that the configuration has for that member.
     pub(crate) fn is_unconfirmed(
         self,
         configuration: &Configuration,
@@ -101,7 +111,9 @@ impl DialPolicy {
         !is_logged && !reaches_original
     }
 
-    /// Returns whether this server may dial the member `id` at the address that the Raft configuration has for it. A server that may run on a copied data directory does so only if that member has dialed it first, and gossip has no address for the member.
+    /// Returns whether this server may dial the member `id` at the address that the Raft
+    /// configuration has for it. A server that may run on a copied data directory does so only if
+    /// that member has dialed it first, and gossip has no address for the member.
     fn dials_logged_addr<R>(self, id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
         let is_caller = || {
             cx.peers.has_dialed_from_logged_address(id, cx.raft.configuration())
@@ -110,14 +122,20 @@ impl DialPolicy {
         id != cx.id() && (self == DialPolicy::AllMembers || is_caller())
     }
 
-    /// Returns the member addresses from the Raft configuration at which this server looks for its cluster by gossip, in addition to the seeds in its settings. A server that may run on a copied data directory leaves most of them out, so that it does not disturb the original cluster.
+    /// Returns the member addresses from the Raft configuration at which this server looks for its
+    /// cluster by gossip, in addition to the seeds in its settings. A server that may run on a
+    /// copied data directory leaves most of them out, so that it does not disturb the original
+    /// cluster.
     pub(super) fn logged_seeds<R>(self, cx: &mut MembershipContext<'_, R>) -> Vec<String> {
         let seeks_members = self == DialPolicy::Unconfirmed
             && cx.config.start.copy_status == CopyStatus::Moved
             && cx.leadership.leader.is_none()
             && has_member_as_seed(cx);
 
-        // A server at a new address may run on a copy of a member's data directory. It tries that member's recorded address at once, and the other members only after it has lacked a majority for a while. If the original member is still running, this server thus finds it and stops before any peer sees two servers with one id.
+        // A server at a new address may run on a copy of a member's data directory. It tries that
+        // member's recorded address at once, and the other members only after it has lacked a
+        // majority for a while. If the original member is still running, this server thus finds it
+        // and stops before any peer sees two servers with one id.
         let is_seed = |id: NodeId| {
             self.dials_logged_addr(id, cx) || seeks_members && (id == cx.id() || cx.lacks_majority)
         };
@@ -135,7 +153,8 @@ impl DialPolicy {
             configuration.members.iter().filter(|(id, _)| self.dials_logged_addr(**id, cx));
         let mut wanted = BTreeMap::from_iter(trusted.map(|(id, member)| (id, &member.peer_addr)));
 
-        // A member that has moved announces its new address by gossip before the leader records it in the Raft configuration. So an address from gossip takes precedence.
+        // A member that has moved announces its new address by gossip before the leader records it
+        // in the Raft configuration. So an address from gossip takes precedence.
         for member in cx.gossip.members() {
             let is_wanted = member.state.is_live() || configuration.contains(member.id);
             if member.cluster == Some(cluster) && is_wanted {
@@ -143,7 +162,9 @@ impl DialPolicy {
             }
         }
 
-        // Dial members at the addresses that etcd's `MemberUpdate` call has set for them. Skip that if this server may run on a copy of a member's data directory: those addresses lead to the original cluster, which would then see two servers with one id.
+        // Dial members at the addresses that etcd's `MemberUpdate` call has set for them. Skip that
+        // if this server may run on a copy of a member's data directory: those addresses lead to
+        // the original cluster, which would then see two servers with one id.
         let may_be_copy = self.is_unconfirmed(configuration, cx.config, cx.peers);
         let member_entries = configuration.member_list.entries.iter();
         let updated = member_entries.filter(|member_entry| {
@@ -172,7 +193,10 @@ impl DialPolicy {
 
     /// Sends this server's peer info to `peer`, once the links in both directions are up.
     pub(crate) fn send_peer_info<R>(self, peer: NodeId, cx: &mut MembershipContext<'_, R>) {
-        // Normally, wait until `peer` has dialed this server too. A server at a new address sends its URLs and settings at once, because both servers may run on copies of another cluster's data directories. Without that message, `peer` could take this server for the member whose directory was copied, and dial that member's address.
+        // Normally, wait until `peer` has dialed this server too. A server at a new address sends
+        // its URLs and settings at once, because both servers may run on copies of another
+        // cluster's data directories. Without that message, `peer` could take this server for the
+        // member whose directory was copied, and dial that member's address.
         let is_due = self == DialPolicy::Unconfirmed || cx.peers.format_of(peer).is_some();
         if cx.peers.is_link_up(peer) && is_due {
             cx.output.send(peer, PeerMessage::PeerInfo(cx.peers.own_info.clone()));
@@ -180,16 +204,21 @@ impl DialPolicy {
     }
 }
 
-/// Returns whether one of this server's configured seeds is the address of another member in the Raft configuration. This server would then reach the members anyway, so it may use their addresses as further seeds. Requests DNS lookups if needed.
+/// Returns whether one of this server's configured seeds is the address of another member in the
+/// Raft configuration. This server would then reach the members anyway, so it may use their
+/// addresses as further seeds. Requests DNS lookups if needed.
 ///
-/// Addresses set by `MemberUpdate` do not count, because servers that run on copied data directories may have set them for each other.
+/// Addresses set by `MemberUpdate` do not count, because servers that run on copied data
+/// directories may have set them for each other.
 fn has_member_as_seed<R>(cx: &mut MembershipContext<'_, R>) -> bool {
     let own = &cx.config.gossip.identity;
     let seeds = &cx.config.settings.start_join_addrs;
     let others = cx.raft.configuration().members.iter().filter(|(id, _)| **id != own.id);
     let logged = others.map(|(_, member)| &member.peer_addr);
 
-    // Ignore a seed that is this server's own address. This server may have moved to an address that the configuration still lists for another member, and such a seed does not lead to that member.
+    // Ignore a seed that is this server's own address. This server may have moved to an address
+    // that the configuration still lists for another member, and such a seed does not lead to that
+    // member.
     let address_book = &mut cx.peers.addresses;
     let is_member = |seed: &String| {
         !address_book.are_same_socket(seed, &own.peer_addr)
@@ -203,9 +232,14 @@ fn has_member_as_seed<R>(cx: &mut MembershipContext<'_, R>) -> bool {
     has_member
 }
 
-/// Returns whether to dial a member at `updated`, the address that `MemberUpdate` has set for it, rather than at the address that it advertises. `state` is its gossip state, and `connected_addr` the address of the current link.
+/// Returns whether to dial a member at `updated`, the address that `MemberUpdate` has set for it,
+/// rather than at the address that it advertises. `state` is its gossip state, and `connected_addr`
+/// the address of the current link.
 ///
-/// A link to the old address is kept while gossip reports the member as live, so that the update does not cut it off. Without a link, it is enough that gossip suspects the member. A member that has moved but still advertises its old address refutes every suspicion, so gossip may never declare it dead.
+/// A link to the old address is kept while gossip reports the member as live, so that the update
+/// does not cut it off. Without a link, it is enough that gossip suspects the member. A member that
+/// has moved but still advertises its old address refutes every suspicion, so gossip may never
+/// declare it dead.
 fn dials_updated(updated: &str, state: Option<GossipState>, connected_addr: Option<&str>) -> bool {
     match connected_addr {
         Some(addr) => addr == updated || !state.is_some_and(GossipState::is_live),

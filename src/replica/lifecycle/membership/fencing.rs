@@ -31,7 +31,10 @@ use crate::types::{
     ServerDescription, SuccessorCluster, Term,
 };
 
-/// The minimum time for which a starting server stays out of elections while it dials a non-voter, including the TLS handshake. An operator may have forced a new cluster from that non-voter, and the dial would reveal that this server must stop. The time allows for a non-voter on another continent.
+/// The minimum time for which a starting server stays out of elections while it dials a non-voter,
+/// including the TLS handshake. An operator may have forced a new cluster from that non-voter, and
+/// the dial would reveal that this server must stop. The time allows for a non-voter on another
+/// continent.
 const STANDBY_DIAL_MS: u64 = 1_200;
 
 /// Tracks whether a forced recovery has replaced this server's cluster, and keeps the server out of
@@ -40,7 +43,8 @@ const STANDBY_DIAL_MS: u64 = 1_200;
 pub(crate) struct FencingState {
     /// The members whose first dial has neither succeeded nor failed yet.
     undialed: BTreeSet<NodeId>,
-    /// The first tick has happened, at which this server begins to dial the members. That tick sets the deadline for staying out of elections, and later ticks must not extend it.
+    /// The first tick has happened, at which this server begins to dial the members. That tick sets
+    /// the deadline for staying out of elections, and later ticks must not extend it.
     is_dialing: bool,
     /// This server has learned that its cluster was replaced.
     is_fenced: bool,
@@ -72,14 +76,17 @@ impl FencingState {
         }
     }
 
-    /// Records that a dial of `peer` has succeeded or failed without revealing that a forced recovery has replaced this server's cluster. Once every member has been checked in this way, Raft may take part in elections.
+    /// Records that a dial of `peer` has succeeded or failed without revealing that a forced
+    /// recovery has replaced this server's cluster. Once every member has been checked in this way,
+    /// Raft may take part in elections.
     pub(crate) fn record_dial(&mut self, peer: NodeId, raft: &mut Raft) {
         if self.undialed.remove(&peer) && self.undialed.is_empty() {
             raft.abstain_until(0);
         }
     }
 
-    /// Records that an operator has forced a new cluster that replaces this server's. Returns true if the server must stop now, and false if it has no data or has already been told to stop.
+    /// Records that an operator has forced a new cluster that replaces this server's. Returns true
+    /// if the server must stop now, and false if it has no data or has already been told to stop.
     pub(crate) fn fence(&mut self, raft: &Raft) -> bool {
         // A server without data is not fenced, because it loses nothing by joining the new cluster.
         !is_blank(raft) && !std::mem::replace(&mut self.is_fenced, true)
@@ -91,7 +98,9 @@ impl FencingState {
     }
 }
 
-/// Checks whether `dial` comes from a member of a cluster that this one has replaced by a forced recovery. That requires that it is addressed to the old cluster id and the old node id of the recovered member. Returns the record of that recovery, which tells the dialer to stop.
+/// Checks whether `dial` comes from a member of a cluster that this one has replaced by a forced
+/// recovery. That requires that it is addressed to the old cluster id and the old node id of the
+/// recovered member. Returns the record of that recovery, which tells the dialer to stop.
 pub(crate) fn predecessor_for(
     dial: &ForeignDial,
     member_list: &MemberList,
@@ -114,7 +123,8 @@ pub(crate) fn fences(other: &ServerDescription, cluster: ClusterId, raft: &Raft)
         && raft.configuration().has_member_at(&other.peer_addr)
 }
 
-/// Returns the message that tells the operator why this member stops, after a polled server has responded that a forced recovery has replaced this member's cluster (see [`fences`]).
+/// Returns the message that tells the operator why this member stops, after a polled server has
+/// responded that a forced recovery has replaced this member's cluster (see [`fences`]).
 pub(super) fn fencing_message_from_reply(
     DiscoveryReply { from, forced_from, .. }: &DiscoveryReply,
     raft: &Raft,

@@ -48,7 +48,9 @@ pub struct ForeignMember {
     pub name: String,
     /// Its `host:port` for peers, or only its host if it has only dialed this server.
     pub addr: String,
-    /// Set if this server responded at the address of one of our members, and its cluster was restored from a backup. Holds the id of our member and the id of the restored cluster, to report that a restore has taken over that member's address.
+    /// Set if this server responded at the address of one of our members, and its cluster was
+    /// restored from a backup. Holds the id of our member and the id of the restored cluster, to
+    /// report that a restore has taken over that member's address.
     restored_over: Option<(NodeId, ClusterId)>,
     first_seen_ms: u64,
     last_seen_ms: u64,
@@ -57,7 +59,9 @@ pub struct ForeignMember {
 }
 
 impl ForeignContact {
-    /// Returns whether this member of another cluster has responded or dialed recently enough to still be reported to the operator. A dial expires sooner than a response, because dials are repeated every second.
+    /// Returns whether this member of another cluster has responded or dialed recently enough to
+    /// still be reported to the operator. A dial expires sooner than a response, because dials are
+    /// repeated every second.
     fn is_current(self, foreign_member: &ForeignMember, now_ms: u64) -> bool {
         let expiry_ms = if self == ForeignContact::Dial { WARNING_DELAY_MS } else { EXPIRY_MS };
         now_ms < foreign_member.last_seen_ms + expiry_ms
@@ -141,7 +145,8 @@ impl ForeignMembers {
         is_due.then_some(ReplicaEvent::FormerMember { id: dial.from, host: dial.host })
     }
 
-    /// Records that a member of another cluster has just responded or dialed, and returns its record. Returns `None` for a new server if `MAX_FOREIGN_MEMBERS` are already tracked.
+    /// Records that a member of another cluster has just responded or dialed, and returns its
+    /// record. Returns `None` for a new server if `MAX_FOREIGN_MEMBERS` are already tracked.
     fn record_contact(
         &mut self,
         contact: ForeignContact,
@@ -163,7 +168,8 @@ impl ForeignMembers {
         Some(foreign_member)
     }
 
-    /// Returns the members of other clusters that have recently responded to this server, or that have recently dialed it, as `wanted` selects.
+    /// Returns the members of other clusters that have recently responded to this server, or that
+    /// have recently dialed it, as `wanted` selects.
     fn current(
         &self,
         wanted: ForeignContact,

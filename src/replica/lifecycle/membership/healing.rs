@@ -34,11 +34,14 @@ use crate::types::{ClusterId, Configuration, HealDecision, HealReply, HealReques
 /// The state of this server's store, from which a corrupt server would copy its data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HealSource {
-    /// The estimated disk space that a server with corrupt data needs to copy the data again from the leader. Its request is rejected if it has less free space.
+    /// The estimated disk space that a server with corrupt data needs to copy the data again from
+    /// the leader. Its request is rejected if it has less free space.
     pub(crate) copy_bytes: u64,
     /// The alarm `CORRUPT` is raised.
     pub(crate) is_corrupt: bool,
-    /// A majority of the voters has recently reported the same hash of the store. The leader admits a server with corrupt data only then, so that the server does not copy a store that is corrupt too.
+    /// A majority of the voters has recently reported the same hash of the store. The leader admits
+    /// a server with corrupt data only then, so that the server does not copy a store that is
+    /// corrupt too.
     pub(crate) have_hashes_agreed: bool,
 }
 
@@ -112,7 +115,8 @@ fn decide<R>(
     match admitted {
         Err(rejection @ MembershipRejection::RemovedByApi) => return rejection.to_heal_answer(),
         _ if cx.applied.learners.contains(&id) => return (HealDecision::Granted, String::new()),
-        // Keep the request pending if this leader has not applied its log yet, or if the entry that adds the requester as a learner is logged but not committed.
+        // Keep the request pending if this leader has not applied its log yet, or if the entry that
+        // adds the requester as a learner is logged but not committed.
         _ if !cx.is_current || has_joined => {}
         Err(rejection) => return rejection.to_heal_answer(),
         Ok(_) if !source.have_hashes_agreed => {

@@ -47,7 +47,8 @@ pub(crate) struct JoinState {
     discovery: SeedDiscovery,
     join_filter: JoinFilter,
     wait_warning: PeriodicWarning,
-    /// The last time when DNS lookups of the seeds were requested. The next lookup and poll is due one polling interval later, or at once if this is `None`.
+    /// The last time when DNS lookups of the seeds were requested. The next lookup and poll is due
+    /// one polling interval later, or at once if this is `None`.
     seeds_resolved_ms: Option<u64>,
 }
 
@@ -209,7 +210,9 @@ impl JoinState {
             }
         }
 
-        // Poll the seeds that gossip does not report as alive, because they may belong to another cluster. A member that has received no data yet polls all seeds, to detect whether any server still has its cluster's data.
+        // Poll the seeds that gossip does not report as alive, because they may belong to another
+        // cluster. A member that has received no data yet polls all seeds, to detect whether any
+        // server still has its cluster's data.
         if cx.cluster.is_some() {
             let asked = if is_blank(cx.raft) { &others } else { &unknown };
             for to in self.discovery.poll.take_due(&asked.iter().collect(), cx.now_ms) {
@@ -269,7 +272,9 @@ impl JoinState {
             (JoinPhase::Searching(search), _) => {
                 search.paxos.handle_response(from, Some(&reply), &self.discovery)
             }
-            // This server may not join the responder's cluster, so record that cluster as having no leader. A member without data looks for a cluster with a leader to replace its own, and must not pick this one.
+            // This server may not join the responder's cluster, so record that cluster as having no
+            // leader. A member without data looks for a cluster with a leader to replace its own,
+            // and must not pick this one.
             (_, LifecycleState::Member(other)) if !may_join => other.has_leader = false,
             _ => {}
         }
@@ -316,7 +321,8 @@ impl JoinState {
     ) {
         assert_matches!(self.phase, JoinPhase::Entering(_), "a server enters only one cluster");
 
-        // Some servers do not gossip until they have a cluster. Such a server may begin now, so contact the seeds at once instead of at the next polling interval.
+        // Some servers do not gossip until they have a cluster. Such a server may begin now, so
+        // contact the seeds at once instead of at the next polling interval.
         if self.suppresses_gossip() {
             self.seeds_resolved_ms = None;
         }
@@ -352,7 +358,10 @@ impl JoinState {
         matches!(&self.phase, JoinPhase::Searching(search) if search.is_hashing())
     }
 
-    /// Advances this server towards membership. A server without a cluster continues to search for one. A member that set its old data aside checks whether it has finished copying the data again. A member without data restarts under a new id if no server has its cluster's data any more.
+    /// Advances this server towards membership. A server without a cluster continues to search for
+    /// one. A member that set its old data aside checks whether it has finished copying the data
+    /// again. A member without data restarts under a new id if no server has its cluster's data any
+    /// more.
     pub(super) fn advance<R>(&mut self, cx: &mut MembershipContext<'_, R>) {
         self.join_filter.tick(&self.discovery, cx.now_ms);
         match &mut self.phase {
@@ -395,16 +404,21 @@ impl JoinState {
     }
 }
 
-/// Returns whether a response comes from `cluster`, or from a cluster that an operator has forced in its place and in which no other member has this server's name.
+/// Returns whether a response comes from `cluster`, or from a cluster that an operator has forced
+/// in its place and in which no other member has this server's name.
 ///
-/// This server may join such a cluster without comparing its voters with the initial members in its settings. That comparison passed when the server entered `cluster`, and the settings may be outdated by now.
+/// This server may join such a cluster without comparing its voters with the initial members in its
+/// settings. That comparison passed when the server entered `cluster`, and the settings may be
+/// outdated by now.
 fn is_same_or_successor(cluster: ClusterId, reply: &DiscoveryReply) -> bool {
     reply.from.as_member().is_some_and(|member| {
         member.cluster == cluster || member.replaces.contains(&cluster) && !reply.has_duplicate_name
     })
 }
 
-/// Begins to store the id of the cluster that this server joins or creates, with the first log entry if it is an initial member. A server that was restored from a backup restarts its replica instead, because its snapshot must be rewritten for that cluster.
+/// Begins to store the id of the cluster that this server joins or creates, with the first log
+/// entry if it is an initial member. A server that was restored from a backup restarts its replica
+/// instead, because its snapshot must be rewritten for that cluster.
 fn enter<R>(cluster_choice: BootstrappedCluster, cx: &mut MembershipContext<'_, R>) {
     if cx.config.start.restored.is_some() {
         return cx
@@ -423,14 +437,18 @@ fn enter<R>(cluster_choice: BootstrappedCluster, cx: &mut MembershipContext<'_, 
     cx.effects.push(MembershipEffect::Store(request.into()));
 }
 
-/// Returns the position of the last log entry, which `mokv recover` compares between members to find the newest log. Returns `None` while a leader is known: the position then changes constantly, and every poll of this server would see a changed response.
+/// Returns the position of the last log entry, which `mokv recover` compares between members to
+/// find the newest log. Returns `None` while a leader is known: the position then changes
+/// constantly, and every poll of this server would see a changed response.
 fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
     let last = raft.summary().last;
     let (_, leader) = raft.leadership();
     leader.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
 }
 
-/// Builds a member's response to a server that polls it. Besides the member's description `own`, it tells the requester whether another member has its name, whether a forced recovery has replaced its cluster, and whether its etcd member id is reserved here.
+/// Builds a member's response to a server that polls it. Besides the member's description `own`, it
+/// tells the requester whether another member has its name, whether a forced recovery has replaced
+/// its cluster, and whether its etcd member id is reserved here.
 fn reply_of_member(
     own: ServerDescription,
     requester: &ServerDescription,

@@ -76,18 +76,24 @@ const REMOVAL_QUERY_INTERVAL_MS: u64 = 5_000;
 #[derive(Debug, Default)]
 pub(crate) struct LeaveTracker {
     run_state: LocalRunState,
-    /// This server was removed after `dead-server-timeout-ms`, and has since rejoined under a new id and caught up. The deletion of its old files has been requested, and is not requested again.
+    /// This server was removed after `dead-server-timeout-ms`, and has since rejoined under a new
+    /// id and caught up. The deletion of its old files has been requested, and is not requested
+    /// again.
     has_rejoined: bool,
     /// The members with a recent request to be removed, including this server.
     leaving: BTreeMap<NodeId, LeaveRequest>,
     /// On the leader: the next time to notify removed servers.
     notify_at_ms: u64,
-    /// On the leader: the removed servers that are running while the member that took over their name and address appears to be alive too, each with the time when that was first seen. Their removal notice is delayed until it is clear whether that member really runs.
+    /// On the leader: the removed servers that are running while the member that took over their
+    /// name and address appears to be alive too, each with the time when that was first seen. Their
+    /// removal notice is delayed until it is clear whether that member really runs.
     beside_replacement_since_ms: BTreeMap<NodeId, u64>,
     /// On a server that has moved to a new address: the next time to ask the members whether it was
     /// removed.
     ask_at_ms: u64,
-    /// Another member has answered that this server was removed from the cluster. This server had to ask because it has moved to a new address. It logs the answer once, reports it as the reason why it is not ready, and keeps its data.
+    /// Another member has answered that this server was removed from the cluster. This server had
+    /// to ask because it has moved to a new address. It logs the answer once, reports it as the
+    /// reason why it is not ready, and keeps its data.
     is_reported_removed: bool,
     /// The former addresses of removed servers that have asked whether they were removed. Each
     /// address is used once as a gossip seed, so that the leader can find and notify the server.
@@ -116,12 +122,16 @@ pub(super) enum RemovalKind {
     RemovedByApi,
     /// The dead-member timeout has removed the server, and no member has taken its name.
     TimedOut,
-    /// Another server took over this server's name and address, as when a machine boots without its volume. That server is not running now and was not removed on purpose, so the cluster still expects a member at the address. This server exits with a failure, so that its supervisor starts a new one.
+    /// Another server took over this server's name and address, as when a machine boots without its
+    /// volume. That server is not running now and was not removed on purpose, so the cluster still
+    /// expects a member at the address. This server exits with a failure, so that its supervisor
+    /// starts a new one.
     Replaced,
 }
 
 impl RemovalKind {
-    /// Determines why the server `id` was removed, from the Raft configuration and gossip. The result decides whether that server stops for good, exits with a failure, or rejoins.
+    /// Determines why the server `id` was removed, from the Raft configuration and gossip. The
+    /// result decides whether that server stops for good, exits with a failure, or rejoins.
     fn of<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> RemovalKind {
         if cx.applied.member_list.was_removed_for_timeout(id) && !has_duplicate_name(id, cx) {
             RemovalKind::TimedOut
@@ -368,7 +378,10 @@ impl LeaveTracker {
             .filter(|id| cx.applied.has_removed(*id) || is_replaced(*id, cx));
         let earlier = std::mem::take(&mut self.beside_replacement_since_ms);
         for id in Vec::from_iter(removed) {
-            // Another server may have taken over the removed server's name and address. The notice tells the removed server to stop for good if that replacement runs, and to exit with a failure if it does not. A replacement that has just stopped still appears alive for a short time, so delay the notice until a later response proves that it runs.
+            // Another server may have taken over the removed server's name and address. The notice
+            // tells the removed server to stop for good if that replacement runs, and to exit with
+            // a failure if it does not. A replacement that has just stopped still appears alive for
+            // a short time, so delay the notice until a later response proves that it runs.
             let seems_alive =
                 |replacement: &NodeId| is_alive(*replacement, cx.gossip, cx.raft, cx.now_ms);
             if let Some(replacement) = replacement_at_same_addr(id, cx).filter(seems_alive) {
@@ -444,7 +457,8 @@ impl LeaveTracker {
     }
 }
 
-/// Lets a server at a new address find out that it was removed. The leader's removal notice may not reach it there.
+/// Lets a server at a new address find out that it was removed. The leader's removal notice may not
+/// reach it there.
 impl LeaveTracker {
     /// Periodically asks the members in the local configuration whether they have removed this
     /// server. This server has moved to a new address, where the leader's removal notice may not
@@ -468,7 +482,9 @@ impl LeaveTracker {
         }
     }
 
-    /// Returns whether `request` comes from a server that has moved to a new address and that this cluster has removed. If so, records the address that the server had as a member. Gossip then tries that address, and if the server responds there, the leader sends it a removal notice.
+    /// Returns whether `request` comes from a server that has moved to a new address and that this
+    /// cluster has removed. If so, records the address that the server had as a member. Gossip then
+    /// tries that address, and if the server responds there, the leader sends it a removal notice.
     pub(super) fn record_removed_requester<R>(
         &mut self,
         request: &DiscoveryRequest,
@@ -521,9 +537,13 @@ fn has_duplicate_name<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
     })
 }
 
-/// Returns the server that has replaced the removed server `id` on the same address, as when a machine boots without its volume. That is the latest server that took its name, provided that it also took its address, and is either still a member or was removed only by `dead-server-timeout-ms`.
+/// Returns the server that has replaced the removed server `id` on the same address, as when a
+/// machine boots without its volume. That is the latest server that took its name, provided that it
+/// also took its address, and is either still a member or was removed only by
+/// `dead-server-timeout-ms`.
 ///
-/// The configuration does not keep the names of removed members, so the result is known only while gossip remembers them.
+/// The configuration does not keep the names of removed members, so the result is known only while
+/// gossip remembers them.
 fn replacement_at_same_addr<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> Option<NodeId> {
     let server = cx.gossip.member(id)?;
     let configuration = cx.raft.configuration();
@@ -549,7 +569,9 @@ fn is_responsive<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
     id == cx.id() || cx.raft.status().progress.get(&id).is_some_and(has_answered)
 }
 
-/// Returns whether the server `id` is trying to rejoin after `dead-server-timeout-ms` removed it, but another member has taken its name meanwhile. It can never be admitted then, so the leader tells it to stop.
+/// Returns whether the server `id` is trying to rejoin after `dead-server-timeout-ms` removed it,
+/// but another member has taken its name meanwhile. It can never be admitted then, so the leader
+/// tells it to stop.
 fn is_replaced<R>(id: NodeId, cx: &MembershipContext<'_, R>) -> bool {
     cx.peers.info_of(id).is_some_and(|peer_info| peer_info.is_rejoining)
         && !cx.raft.configuration().contains(id)

@@ -32,7 +32,9 @@ const MAX_REJECTIONS: usize = 64;
 /// Forwards requests of etcd's member API to the leader, and keeps the leader's rejections.
 #[derive(Debug)]
 pub(crate) struct MemberApiRequests {
-    /// The member API requests that the leader has recently rejected, newest first. Each has the random number that identifies one attempt at the request, by which the waiting call finds its error.
+    /// The member API requests that the leader has recently rejected, newest first. Each has the
+    /// random number that identifies one attempt at the request, by which the waiting call finds
+    /// its error.
     rejections: VecDeque<(u64, MemberChangeError)>,
     prng: Prng,
 }

@@ -122,7 +122,9 @@ impl ClusterMembership {
             recovery_poll: None,
             blocker_log: BlockerLog::default(),
             role_blocker_log: BlockerLog::default(),
-            // A cluster's first member normally warns if it still has `bootstrap` and no seeds after others have joined. Skip that warning with `confirm-joins`: tools that use this setting, such as kubeadm, never change the settings of their first member.
+            // A cluster's first member normally warns if it still has `bootstrap` and no seeds
+            // after others have joined. Skip that warning with `confirm-joins`: tools that use this
+            // setting, such as kubeadm, never change the settings of their first member.
             needs_bootstrap_warning: config.bootstrap() == BootstrapPolicy::Alone
                 && !has_seeds
                 && !config.settings.membership.confirm_joins,
@@ -209,7 +211,9 @@ impl ClusterMembership {
         cx.peers.addresses.want(addrs_to_resolve, cx.now_ms);
     }
 
-    /// Makes this server a member of `cluster` once the cluster id is durable on its disk, and dials the other members. `first` is the first log entry, if this server is an initial member.
+    /// Makes this server a member of `cluster` once the cluster id is durable on its disk, and
+    /// dials the other members. `first` is the first log entry, if this server is an initial
+    /// member.
     pub(in crate::replica) fn entered<R>(
         &mut self,
         cluster: ClusterId,
@@ -263,7 +267,9 @@ impl ClusterMembership {
             PeerMessage::Change(change) => {
                 self.member_api.handle_change(from, change, leave_tracker, cx)
             }
-            // A follower has forwarded an operator's request to remove a dead member. The leader sends no response: the follower watches its configuration for the removal, and times out if the leader rejects it.
+            // A follower has forwarded an operator's request to remove a dead member. The leader
+            // sends no response: the follower watches its configuration for the removal, and times
+            // out if the leader rejects it.
             PeerMessage::Remove { term, id, is_forced } if leads(term) => {
                 _ = leave_tracker.remove(id, is_forced, cx)
             }

@@ -19,22 +19,29 @@ use crate::raft::LeaderHealth;
 use crate::replica::message::PeerMessage;
 use crate::types::{NodeId, Term};
 
-/// How long a voter with a higher `leader-priority` must stay healthy before the leader transfers leadership to it. The index is the number of times that it has recently led or been offered the leadership, so a voter that keeps failing causes few transfers.
+/// How long a voter with a higher `leader-priority` must stay healthy before the leader transfers
+/// leadership to it. The index is the number of times that it has recently led or been offered the
+/// leadership, so a voter that keeps failing causes few transfers.
 const PROBATION_MS: [u64; 6] = [30_000, 35_000, 45_000, 90_000, 180_000, 360_000];
-/// A voter must stay healthy for longer before each further leadership transfer to it. That penalty is reset this long after its last term or transfer began.
+/// A voter must stay healthy for longer before each further leadership transfer to it. That penalty
+/// is reset this long after its last term or transfer began.
 const ATTEMPTS_EXPIRY_MS: u64 = 20 * 60_000;
 /// How long a leader that an operator has chosen is exempt from priority transfers.
 const PINNED_MS: u64 = 10 * 60_000;
 
-/// Decides when the leader hands leadership to a voter with a higher `leader-priority`, which is called a preferred voter.
+/// Decides when the leader hands leadership to a voter with a higher `leader-priority`, which is
+/// called a preferred voter.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderPriorities {
-    /// On the leader: for each voter with a higher `leader-priority`, the time since which it has been healthy without interruption. It gets the leadership once that has lasted long enough.
+    /// On the leader: for each voter with a higher `leader-priority`, the time since which it has
+    /// been healthy without interruption. It gets the leadership once that has lasted long enough.
     healthy_since_ms: BTreeMap<NodeId, u64>,
     /// For each preferred voter: the number of its recent terms and failed transfers, and the time
     /// of the last one.
     attempts: BTreeMap<NodeId, (usize, u64)>,
-    /// The term and the time of an operator's last request for a leadership transfer. For `PINNED_MS` afterwards, the leader that it produces ignores `leader-priority`, so that the operator's choice is not undone.
+    /// The term and the time of an operator's last request for a leadership transfer. For
+    /// `PINNED_MS` afterwards, the leader that it produces ignores `leader-priority`, so that the
+    /// operator's choice is not undone.
     pinned: Option<(Term, u64)>,
 }
 
@@ -50,7 +57,9 @@ impl LeaderPriorities {
         }
     }
 
-    /// Records that the current leader has begun a term, if it has a `leader-priority`, and forgets old records. The more terms a voter has led recently, the longer it must stay healthy before leadership is transferred to it again.
+    /// Records that the current leader has begun a term, if it has a `leader-priority`, and forgets
+    /// old records. The more terms a voter has led recently, the longer it must stay healthy before
+    /// leadership is transferred to it again.
     pub(super) fn observe<R>(&mut self, cx: &MembershipContext<'_, R>) {
         if let Some(leader) = cx.leadership.leader
             && cx.peers.info_of(leader).is_some_and(|peer_info| peer_info.leader_priority > 0)
@@ -77,7 +86,9 @@ impl LeaderPriorities {
                 && cx.raft.rank_of(*id).health >= LeaderHealth::SlowDisk
         };
 
-        // A voter gets the leadership only after it has been healthy for a while. Restart that period when its link reconnects, because the voter may have restarted. Also restart it with each new leader, because the previous leader may have seen a fault.
+        // A voter gets the leadership only after it has been healthy for a while. Restart that
+        // period when its link reconnects, because the voter may have restarted. Also restart it
+        // with each new leader, because the previous leader may have seen a fault.
         let since_ms = |id: NodeId| {
             let known_ms = self.healthy_since_ms.get(&id).copied().unwrap_or(cx.now_ms);
             known_ms.max(cx.peers.linked_ms(id)).max(view.leader_since_ms)
@@ -111,7 +122,9 @@ impl LeaderPriorities {
         PROBATION_MS[attempts.min(PROBATION_MS.len() - 1)]
     }
 
-    /// Records that `id` was offered the leadership or began a term, which lengthens the time that it must stay healthy before the next transfer. Events less than `PROBATION_MS[0]` apart count once, so that a transfer and the term that follows it are one attempt.
+    /// Records that `id` was offered the leadership or began a term, which lengthens the time that
+    /// it must stay healthy before the next transfer. Events less than `PROBATION_MS[0]` apart
+    /// count once, so that a transfer and the term that follows it are one attempt.
     fn count_attempt(&mut self, id: NodeId, at_ms: u64) {
         let (count, last_ms) = self.attempts.entry(id).or_insert((1, at_ms));
         if at_ms >= *last_ms + PROBATION_MS[0] {

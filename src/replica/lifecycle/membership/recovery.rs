@@ -32,7 +32,8 @@ pub struct MemberLog {
     pub cluster: u64,
     /// The id of the member.
     pub node: u64,
-    /// The term and the index of the log's last entry, by which the logs of two members are compared.
+    /// The term and the index of the log's last entry, by which the logs of two members are
+    /// compared.
     pub end: LogEnd,
 }
 
@@ -168,7 +169,9 @@ impl SurvivorStates {
     }
 }
 
-/// Fails if a peer may have writes that `log` lacks, because a new cluster that is forced from `log` would lose them. If `mokv recover` runs on several members with equal logs at once, only the one with the highest node id passes.
+/// Fails if a peer may have writes that `log` lacks, because a new cluster that is forced from
+/// `log` would lose them. If `mokv recover` runs on several members with equal logs at once, only
+/// the one with the highest node id passes.
 fn compare_logs<'a>(
     log: MemberLog,
     peers: impl Iterator<Item = &'a ServerDescription>,

@@ -67,7 +67,8 @@ pub struct AdvertisedAddress {
     pub urls: Vec<String>,
     /// Whether `addr` belongs to this machine.
     pub locality: AddressLocality,
-    /// The peer URLs that a new cluster must store in this server's member entry, so that later starts choose the same address. `None` if they follow from `addr` or from the settings.
+    /// The peer URLs that a new cluster must store in this server's member entry, so that later
+    /// starts choose the same address. `None` if they follow from `addr` or from the settings.
     listed_urls: Option<Vec<String>>,
     /// How certain it is that `addr` leads to this server.
     reach: AddressReach,
@@ -79,9 +80,12 @@ pub struct AdvertisedAddress {
 enum AddressReach {
     /// No listener of this server accepts connections for the address.
     NoListener,
-    /// This server listens on the address's port on all interfaces, but the host resolves to no IP address of this machine. The address may belong to another machine, or lead here through NAT.
+    /// This server listens on the address's port on all interfaces, but the host resolves to no IP
+    /// address of this machine. The address may belong to another machine, or lead here through
+    /// NAT.
     Elsewhere,
-    /// This server listens on the address's port, but the host name does not resolve, so the address may or may not lead here.
+    /// This server listens on the address's port, but the host name does not resolve, so the
+    /// address may or may not lead here.
     Unknown,
     /// The address belongs to this machine, and a listener accepts connections for it.
     Here,
@@ -98,7 +102,9 @@ impl StoredMemberEntry {
         ))
     }
 
-    /// Returns whether the stored Raft configuration lists this server only at other addresses than `addr`. The server has then moved, or runs on a copy of another member's data directory. Always returns false for URLs from etcd's database.
+    /// Returns whether the stored Raft configuration lists this server only at other addresses than
+    /// `addr`. The server has then moved, or runs on a copy of another member's data directory.
+    /// Always returns false for URLs from etcd's database.
     pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
         let StoredMemberEntry::Configured(logged, member_entry) = self else { return false };
         logged != addr
@@ -169,7 +175,9 @@ impl PeerSettings {
             *url = self.url_of(&address(url)?);
         }
 
-        // Rank the stored peer addresses. Prefer one that is not a loopback address, then the one that most certainly leads to a listener of this server, and then the one that the Raft configuration already has.
+        // Rank the stored peer addresses. Prefer one that is not a loopback address, then the one
+        // that most certainly leads to a listener of this server, and then the one that the Raft
+        // configuration already has.
         let as_last = |addr: &str| last.filter(|previous| previous.eq_ignore_ascii_case(addr));
         let rank = |addr: &String| {
             (
@@ -263,9 +271,12 @@ impl AdvertisedAddress {
         self.reach == AddressReach::Here
     }
 
-    /// Returns whether a running server must restart in order to advertise the newly computed address `next`. It must if `next` is known to lead to this server and the current address is not, as after a move and `etcdctl member update`.
+    /// Returns whether a running server must restart in order to advertise the newly computed
+    /// address `next`. It must if `next` is known to lead to this server and the current address is
+    /// not, as after a move and `etcdctl member update`.
     ///
-    /// Normally the two addresses must differ. A server that may run on a copied data directory (`may_be_copy`) also restarts once DNS points its unchanged address at this machine.
+    /// Normally the two addresses must differ. A server that may run on a copied data directory
+    /// (`may_be_copy`) also restarts once DNS points its unchanged address at this machine.
     #[must_use]
     pub fn needs_restart_for(&self, next: &AdvertisedAddress, may_be_copy: bool) -> bool {
         let differs = self.addr != next.addr || may_be_copy;

@@ -24,7 +24,9 @@ use super::table::StartOptions;
 use crate::replica::config::{AddressLocality, CopyStatus};
 
 impl CopyStatus {
-    /// Determines whether this data directory may be a copy of a running member's, by comparing the address that the server advertises with the one stored in its files. A copy has the node id of the original, so the result limits which servers this server contacts.
+    /// Determines whether this data directory may be a copy of a running member's, by comparing the
+    /// address that the server advertises with the one stored in its files. A copy has the node id
+    /// of the original, so the result limits which servers this server contacts.
     pub(super) fn of(
         advertised: &AdvertisedAddress,
         stored_entry: Option<&StoredMemberEntry>,
@@ -35,7 +37,9 @@ impl CopyStatus {
         let has_moved =
             is_logged_elsewhere || advertised.locality == AddressLocality::StoredForeign;
 
-        // An unchanged address that is not known to belong to this machine may mean a copied data directory. Restrict such a server only if it has no seeds, because with seeds it would reach the members anyway.
+        // An unchanged address that is not known to belong to this machine may mean a copied data
+        // directory. Restrict such a server only if it has no seeds, because with seeds it would
+        // reach the members anyway.
         let has_seeds = options.seeds.iter().any(|seed| *seed != advertised.addr);
         let is_unproven = advertised.locality != AddressLocality::Local && !has_seeds;
 

@@ -18,7 +18,9 @@ use crate::replica::config::CopyStatus;
 use crate::storage::{BLOCK_BYTES, DurableStorage, RecoveredState, RecoveryError, read_metadata};
 use crate::types::{Configuration, StoredLogSummary};
 
-/// The disk space that a server needs to bootstrap a cluster, in addition to its data. It covers the small files that record its progress, its Paxos state, and a snapshot header that lists all members.
+/// The disk space that a server needs to bootstrap a cluster, in addition to its data. It covers
+/// the small files that record its progress, its Paxos state, and a snapshot header that lists all
+/// members.
 const BOOTSTRAP_OVERHEAD_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
 /// The result of recovering the log and snapshot files. `Ok(None)` means that there are none, or
@@ -32,12 +34,14 @@ pub struct StartDecision {
     pub state: DataDirScan,
     /// The next step.
     pub step: StartStep,
-    /// This server's peer address or URLs as its data directory records them. They may take precedence over the settings when the address to advertise is chosen.
+    /// This server's peer address or URLs as its data directory records them. They may take
+    /// precedence over the settings when the address to advertise is chosen.
     pub stored_entry: Option<StoredMemberEntry>,
     /// The address to advertise. It is final unless the step only [finishes earlier
     /// work](StartStep::is_preliminary).
     pub advertised: AdvertisedAddress,
-    /// States whether the directory may be a copy of a running member's, with the same node id. If so, the server limits which members it contacts.
+    /// States whether the directory may be a copy of a running member's, with the same node id. If
+    /// so, the server limits which members it contacts.
     pub(super) copy_status: CopyStatus,
     /// The recovered log, if the step is to open it or to force a new cluster from it.
     pub(super) log: LogRecoveryResult,
@@ -111,7 +115,9 @@ fn stored_member_entry(
         own.or_else(|| state.awaited_quarantines.iter().find_map(|dir| salvaged(dir)));
     let has_cluster = state.identity.is_some_and(|identity| identity.cluster.is_some());
     if stored_entry.is_none() && has_cluster && state.member_dir == MemberDir::EtcdSubdir {
-        // This server has joined a cluster that migrated from etcd without it, and has not received a Raft configuration yet. So take its address from the etcd database that is still in the directory.
+        // This server has joined a cluster that migrated from etcd without it, and has not received
+        // a Raft configuration yet. So take its address from the etcd database that is still in the
+        // directory.
         return Ok(files.etcd_member()?.map(entry_from_etcd));
     }
     Ok(stored_entry)
@@ -135,9 +141,12 @@ pub fn import_bytes(snapshot_bytes: u64, listed: usize, options: &StartOptions) 
     copies * (snapshot_bytes + options.segment_bytes + BOOTSTRAP_OVERHEAD_BYTES)
 }
 
-/// Checks, during a migration from etcd, that there is enough free space to write the imported data in `dir` a second time.
+/// Checks, during a migration from etcd, that there is enough free space to write the imported data
+/// in `dir` a second time.
 ///
-/// Once the servers have agreed on their new cluster, each must rewrite its snapshot with that cluster's id and members. By then etcd can no longer start on this directory. So a lack of space must be detected earlier, while the operator can still return to etcd.
+/// Once the servers have agreed on their new cluster, each must rewrite its snapshot with that
+/// cluster's id and members. By then etcd can no longer start on this directory. So a lack of space
+/// must be detected earlier, while the operator can still return to etcd.
 pub(super) fn check_space(
     files: &impl DataDirFiles,
     dir: &str,

@@ -124,7 +124,9 @@ impl StartError {
     }
 
     pub(super) fn fenced(text: &str) -> StartError {
-        // `text` explains that a forced recovery has replaced this member's cluster. It comes from a marker file, which is empty if the disk was full when it was written. Show the general advice in that case.
+        // `text` explains that a forced recovery has replaced this member's cluster. It comes from
+        // a marker file, which is empty if the disk was full when it was written. Show the general
+        // advice in that case.
         let cause = if text.is_empty() { FENCED_REMEDY } else { text };
         StartError { cause: cause.to_owned(), fix: None, remedy: StartRemedy::RejoinOrResume }
     }

@@ -18,7 +18,9 @@ use super::directory::state::DataDirScan;
 use super::directory::switch;
 use super::stage::write_etcd_guard;
 
-/// Returns the contents of the marker file `imported`: the checksum of etcd's files in hexadecimal, or 0 if there are none. Later starts compare it with those files, to detect whether etcd has written since the import.
+/// Returns the contents of the marker file `imported`: the checksum of etcd's files in hexadecimal,
+/// or 0 if there are none. Later starts compare it with those files, to detect whether etcd has
+/// written since the import.
 pub(super) fn import_record(state: &DataDirScan) -> Vec<u8> {
     state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
 }
@@ -33,7 +35,8 @@ pub(super) fn record_etcd_files(
     state: &DataDirScan,
     preferred: MemberDir,
 ) -> io::Result<()> {
-    // The data was imported for a migration from etcd, but the new cluster does not exist yet. Leave etcd's files untouched, so that the operator can still return to etcd.
+    // The data was imported for a migration from etcd, but the new cluster does not exist yet.
+    // Leave etcd's files untouched, so that the operator can still return to etcd.
     if state.frozen_import().is_some() {
         return Ok(());
     } else if state.member_dir == MemberDir::EtcdSubdir {
@@ -51,7 +54,8 @@ pub(super) fn record_etcd_files(
         return Ok(());
     }
 
-    // Record the checksum of etcd's files only if they were read, or are certainly absent. A `member` folder that appears empty may just be unreadable for this user.
+    // Record the checksum of etcd's files only if they were read, or are certainly absent. A
+    // `member` folder that appears empty may just be unreadable for this user.
     let is_known =
         state.etcd.is_some() || preferred == MemberDir::EtcdSubdir && !files.exists("member")?;
     let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_external_wal);

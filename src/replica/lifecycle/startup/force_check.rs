@@ -45,27 +45,37 @@ use crate::types::{
 /// If its recovery had been rejected, its supervisor would have restarted it within this time.
 const COMPETITOR_SILENCE_MS: u64 = 30_000;
 
-/// Polls the other members before this member forces a new cluster from its own data. The recovery proceeds unless a response shows that it would be wrong, for example because the old cluster still has a leader.
+/// Polls the other members before this member forces a new cluster from its own data. The recovery
+/// proceeds unless a response shows that it would be wrong, for example because the old cluster
+/// still has a leader.
 #[derive(Debug)]
 pub(super) struct ForceCheck {
     pub(super) member_dir: MemberDir,
     pub(super) log: RecoveredState<StoredLogSummary>,
     pub(super) configuration: Configuration,
-    /// This member's old cluster id and node id, and the position of its last log entry. The new cluster stores them, so that it can recognize returning members of the old cluster and tell them to stop.
+    /// This member's old cluster id and node id, and the position of its last log entry. The new
+    /// cluster stores them, so that it can recognize returning members of the old cluster and tell
+    /// them to stop.
     pub(super) last: PredecessorLog,
     own: ServerDescription,
-    /// The state that this member reports to the servers that poll it. Once the forced recovery is certain, it names the member's own cluster as replaced, which tells the other members to stop.
+    /// The state that this member reports to the servers that poll it. Once the forced recovery is
+    /// certain, it names the member's own cluster as replaced, which tells the other members to
+    /// stop.
     state: JoinedState,
     pub(super) advertised: AdvertisedAddress,
     copy_status: CopyStatus,
     /// The addresses of the members to poll, in addition to the seeds.
     pub(super) members: Vec<String>,
-    /// The members that have responded, and are not attempting a forced recovery themselves. If they include a majority of the voters, the old cluster works, and the recovery is rejected.
+    /// The members that have responded, and are not attempting a forced recovery themselves. If
+    /// they include a majority of the voters, the old cluster works, and the recovery is rejected.
     running: BTreeSet<NodeId>,
     competitors: Option<CompetingMembers>,
-    /// The latest response of each server, if `mokv recover` has requested this recovery. That command applies stricter checks to them. `None` if the setting `force-new-cluster` has requested it.
+    /// The latest response of each server, if `mokv recover` has requested this recovery. That
+    /// command applies stricter checks to them. `None` if the setting `force-new-cluster` has
+    /// requested it.
     survivors: Option<SurvivorStates>,
-    /// Set once a response has shown that no new cluster may be forced, for example because the old one still has a leader. The start fails with this error.
+    /// Set once a response has shown that no new cluster may be forced, for example because the old
+    /// one still has a leader. The start fails with this error.
     error: Option<StartError>,
     /// The end of the polling period, which begins with the first requests.
     end_ms: Option<u64>,
@@ -76,22 +86,29 @@ pub(super) struct ForceCheck {
 #[derive(Debug, Default)]
 struct CompetingMembers {
     ids: BTreeSet<NodeId>,
-    /// The name of the member that has most recently reported its own forced recovery, for the error message.
+    /// The name of the member that has most recently reported its own forced recovery, for the
+    /// error message.
     name: String,
-    /// The approximate time of the last response from a member that is also forcing a new cluster. After `COMPETITOR_SILENCE_MS` without another, that member is assumed to have succeeded. A response resets this to `None`, and the next `poll_error` sets it.
+    /// The approximate time of the last response from a member that is also forcing a new cluster.
+    /// After `COMPETITOR_SILENCE_MS` without another, that member is assumed to have succeeded. A
+    /// response resets this to `None`, and the next `poll_error` sets it.
     heard_ms: Option<u64>,
 }
 
-/// States whether a server that has contacted this one is at the address that the Raft configuration has for it. Only then does it count as a running member of the old cluster.
+/// States whether a server that has contacted this one is at the address that the Raft
+/// configuration has for it. Only then does it count as a running member of the old cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SenderAddress {
     Confirmed,
-    /// The server is at a new address, so it may run on a copy of a member's data directory. It does not count towards the majority of running voters that would block a forced recovery.
+    /// The server is at a new address, so it may run on a copy of a member's data directory. It
+    /// does not count towards the majority of running voters that would block a forced recovery.
     Unconfirmed,
 }
 
 impl ForceCheck {
-    /// Prepares to poll the other members, before the member in this data directory forces a new cluster. Returns `None` if the server belongs to no cluster, so that there is nothing to recover.
+    /// Prepares to poll the other members, before the member in this data directory forces a new
+    /// cluster. Returns `None` if the server belongs to no cluster, so that there is nothing to
+    /// recover.
     pub(super) fn new(
         files: &impl DataDirFiles,
         StartDecision { state, advertised, copy_status, log, .. }: StartDecision,
@@ -106,7 +123,8 @@ impl ForceCheck {
 
         let last = log.last();
         let (Index(index), Term(term)) = last.ok_or_else(StartError::nothing_to_force)?;
-        // The old cluster's last revision is known only once the log has been applied. It is 0 here, and is filled in when the new cluster's files are written.
+        // The old cluster's last revision is known only once the log has been applied. It is 0
+        // here, and is filled in when the new cluster's files are written.
         let last = PredecessorLog { cluster: cluster.0, node: id.0, index, term, revision: 0 };
         let own_log = MemberLog { cluster: cluster.0, node: id.0, end: LogEnd { term, index } };
         if options.recovery.is_some_and(|order| order.log != own_log) {
@@ -232,7 +250,10 @@ impl ForceCheck {
             return;
         };
 
-        // Keep an earlier finding that the old cluster still works, after which this member may simply restart. A later error could keep it from starting at all. Other members that attempt a forced recovery will also find that the cluster works and give up, so their attempts are no reason for that.
+        // Keep an earlier finding that the old cluster still works, after which this member may
+        // simply restart. A later error could keep it from starting at all. Other members that
+        // attempt a forced recovery will also find that the cluster works and give up, so their
+        // attempts are no reason for that.
         if self
             .error
             .as_ref()
@@ -256,7 +277,9 @@ impl ForceCheck {
             .error
             .take_if(|blocker| is_over || blocker.remedy == StartRemedy::RestartWithoutForce);
         if let Some(error) = error.or_else(|| self.competitors.as_mut()?.poll_error(now_ms)) {
-            // The forced recovery is rejected. If the directory is at a new address, it may be a copy for a recovery drill, which must not restart as the original member. So keep it from starting until `mokv resume`, even without `confirm-moves`.
+            // The forced recovery is rejected. If the directory is at a new address, it may be a
+            // copy for a recovery drill, which must not restart as the original member. So keep it
+            // from starting until `mokv resume`, even without `confirm-moves`.
             let has_moved = matches!(self.copy_status, CopyStatus::Moved | CopyStatus::Accepted);
             return Err(if has_moved { error.into_fenced_copy() } else { error });
         }
@@ -267,14 +290,18 @@ impl ForceCheck {
         Ok(())
     }
 
-    /// Returns whether the poll of the other members has ended without an objection, so that this member now forces a new cluster.
+    /// Returns whether the poll of the other members has ended without an objection, so that this
+    /// member now forces a new cluster.
     pub(super) fn is_decided(&self) -> bool {
         self.state.replaces.contains(&self.state.cluster)
     }
 }
 
 impl CompetingMembers {
-    /// Returns an error once the other members that are also forcing a new cluster, and have precedence, have not responded for `COMPETITOR_SILENCE_MS`. One of them may by then serve its new cluster behind a partition. So the error keeps this member both from forcing a second cluster and from restarting in the old one.
+    /// Returns an error once the other members that are also forcing a new cluster, and have
+    /// precedence, have not responded for `COMPETITOR_SILENCE_MS`. One of them may by then serve
+    /// its new cluster behind a partition. So the error keeps this member both from forcing a
+    /// second cluster and from restarting in the old one.
     fn poll_error(&mut self, now_ms: u64) -> Option<StartError> {
         let is_silent = now_ms >= *self.heard_ms.get_or_insert(now_ms) + COMPETITOR_SILENCE_MS;
         let finding = "is being forced too, and has all that this one has";

@@ -26,7 +26,9 @@ use crate::types::{ClusterId, HealDecision, HealReply, HealRequest, NodeId, Stor
 /// How long a server that has no address of another server waits for a member's gossip, before it
 /// gives up healing.
 const NO_PEERS_TIMEOUT_MS: u64 = 2_000;
-/// A server with corrupt data waits `heal-timeout` for permission to rejoin, and restarts that timeout whenever the leader answers that the request is pending. The total wait is limited to this many timeouts.
+/// A server with corrupt data waits `heal-timeout` for permission to rejoin, and restarts that
+/// timeout whenever the leader answers that the request is pending. The total wait is limited to
+/// this many timeouts.
 const MAX_TIMEOUTS: u64 = 20;
 /// The maximum number of addresses that the server learns from responses, and separately from
 /// gossip.
@@ -41,19 +43,23 @@ pub(super) struct HealRequester {
     own_addrs: [String; 2],
     /// The peer addresses of the other members, from the corrupt files and from responses.
     members: BTreeSet<String>,
-    /// This server may run on a copy of a member's data directory, because its advertised address is not known to lead to this machine. Rejoining could then evict that member. So it sends no request until another server has reached it at that address.
+    /// This server may run on a copy of a member's data directory, because its advertised address
+    /// is not known to lead to this machine. Rejoining could then evict that member. So it sends no
+    /// request until another server has reached it at that address.
     is_addr_unconfirmed: bool,
     /// The addresses from which gossip has arrived. For a server without seeds, they may be the
     /// only known peers.
     gossip_senders: BTreeSet<String>,
     /// The addresses with a request in flight.
     in_flight: BTreeSet<String>,
-    /// This server knew no other server's address at its last attempt to send requests. It then gives up after `NO_PEERS_TIMEOUT_MS`, instead of waiting for the full timeout.
+    /// This server knew no other server's address at its last attempt to send requests. It then
+    /// gives up after `NO_PEERS_TIMEOUT_MS`, instead of waiting for the full timeout.
     is_alone: bool,
     /// The time of the first requests.
     began_ms: Option<u64>,
     timeout_ms: u64,
-    /// The last time at which the leader answered that the request to rejoin is still pending, or else the time of the first request. The server gives up `timeout_ms` after this.
+    /// The last time at which the leader answered that the request to rejoin is still pending, or
+    /// else the time of the first request. The server gives up `timeout_ms` after this.
     pending_ms: u64,
     /// The reason that the last response gave for not granting the request.
     reason: Option<String>,
@@ -63,7 +69,10 @@ pub(super) struct HealRequester {
 }
 
 impl HealRequester {
-    /// Prepares the request with which a server with corrupt data asks to rejoin its cluster under the new id `node`. `remains` has the old ids and the Raft configuration, as far as they are still readable. The leader checks that `free_bytes` of disk space suffice to copy the data again.
+    /// Prepares the request with which a server with corrupt data asks to rejoin its cluster under
+    /// the new id `node`. `remains` has the old ids and the Raft configuration, as far as they are
+    /// still readable. The leader checks that `free_bytes` of disk space suffice to copy the data
+    /// again.
     pub(super) fn new(
         node: NodeId,
         options: &StartOptions,
@@ -72,7 +81,9 @@ impl HealRequester {
         remains: ReadableMetadata,
         free_bytes: u64,
     ) -> Self {
-        // If this server is at another address than its files record, it may run on a copy of a member's data directory. Send the address from the settings then. With the recorded address, the leader would take this server for that member.
+        // If this server is at another address than its files record, it may run on a copy of a
+        // member's data directory. Send the address from the settings then. With the recorded
+        // address, the leader would take this server for that member.
         let has_moved = copy_status == CopyStatus::Moved;
         let server =
             options.to_member(if has_moved { &options.peers.addr } else { &advertised.addr });
@@ -109,7 +120,9 @@ impl HealRequester {
         self.members.iter().cloned().collect()
     }
 
-    /// Records that another server has contacted this one. That shows that the advertised address leads here, and not to another machine with the same data, so this server may now ask to rejoin.
+    /// Records that another server has contacted this one. That shows that the advertised address
+    /// leads here, and not to another machine with the same data, so this server may now ask to
+    /// rejoin.
     pub(super) fn confirm_address(&mut self) {
         self.is_addr_unconfirmed = false;
     }

@@ -15,7 +15,8 @@ use super::directory::state::{DataDirScan, DirState, StagingProgress};
 use super::error::StartError;
 use super::table::{LegacyConversion, StartOptions, StartStep};
 
-/// Returns the startup step for a directory that mökv 0.3.0 has left with an unhandled `etcdutl` restore or an interrupted forced recovery. Returns `None` if the normal startup rules apply.
+/// Returns the startup step for a directory that mökv 0.3.0 has left with an unhandled `etcdutl`
+/// restore or an interrupted forced recovery. Returns `None` if the normal startup rules apply.
 pub(super) fn step(dir: &DataDirScan, options: &StartOptions) -> Option<StartStep> {
     if dir.staged != StagingProgress::Nothing || dir.is_misplaced {
         return None;
@@ -42,7 +43,9 @@ fn step_for_restore(
     } else if !is_upgraded && !etcd.is_newer {
         Some(StartStep::Convert(LegacyConversion::IgnoreRestore))
     } else {
-        // The directory has both an `etcdutl` restore and a member's data, and it is unclear which is newer. Copying the directory may have changed the modification times, or a rollback to mökv 0.3.0 may have ignored the restore. Fail, so that the operator chooses.
+        // The directory has both an `etcdutl` restore and a member's data, and it is unclear which
+        // is newer. Copying the directory may have changed the modification times, or a rollback to
+        // mökv 0.3.0 may have ignored the restore. Fail, so that the operator chooses.
         Some(StartStep::Fail(StartError::ambiguous_restore(&options.data_dir)))
     }
 }

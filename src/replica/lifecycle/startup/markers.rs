@@ -12,7 +12,8 @@ use super::directory::state::DataDirScan;
 use super::table::StartOptions;
 use crate::replica::config::InitialState;
 
-/// Creates or removes the small marker files from which later starts learn that `force-new-cluster` was used, that the directory has held a member, or that its data was restored from a backup.
+/// Creates or removes the small marker files from which later starts learn that `force-new-cluster`
+/// was used, that the directory has held a member, or that its data was restored from a backup.
 pub(super) fn update_state(
     files: &mut impl DataDirFiles,
     state: &DataDirScan,

@@ -98,7 +98,9 @@ impl RebuiltStore {
         self.apply_with(entry, Store::replay)
     }
 
-    /// Applies a log entry by calling `replay` for each of its commands, which lets the salvage of corrupt files adjust a command first. Fails if the entry is malformed, or upgrades the store to a format that this release does not know.
+    /// Applies a log entry by calling `replay` for each of its commands, which lets the salvage of
+    /// corrupt files adjust a command first. Fails if the entry is malformed, or upgrades the store
+    /// to a format that this release does not know.
     pub(super) fn apply_with(
         &mut self,
         entry: &Entry,

@@ -46,14 +46,17 @@ pub enum StartEvent {
     /// The other members have migrated from etcd without this server. It joins their cluster, which
     /// has this id and has reserved the server's member id.
     JoinedMigratedCluster(ClusterId),
-    /// The directory has both a member's data from mökv 0.3.0 and an older snapshot that `etcdutl` restored. The start keeps the member's data, and does not import the snapshot.
+    /// The directory has both a member's data from mökv 0.3.0 and an older snapshot that `etcdutl`
+    /// restored. The start keeps the member's data, and does not import the snapshot.
     RestoreIgnored,
     /// A forced recovery has staged a new cluster, at this revision.
     Forced(Revision),
     /// `force-new-cluster` is ignored, because an earlier start has already executed or rejected
     /// it.
     ForceIgnored,
-    /// A server that was restored from a backup has become a member of this cluster. The flag is true if the cluster begins with this server's data, and false if the server must copy the data from the leader.
+    /// A server that was restored from a backup has become a member of this cluster. The flag is
+    /// true if the cluster begins with this server's data, and false if the server must copy the
+    /// data from the leader.
     Adopted(ClusterId, bool),
     /// The files of the previous server were moved into this quarantine directory.
     Quarantined(String),
@@ -67,7 +70,8 @@ pub enum StartEvent {
     NewServer(NodeId),
     /// A crash had interrupted the write at this offset of this file.
     TornWrite(FileName, u64),
-    /// The server has read its existing files. The fields are its node id, the number of log entries after its snapshot, and the index of that snapshot.
+    /// The server has read its existing files. The fields are its node id, the number of log
+    /// entries after its snapshot, and the index of that snapshot.
     Recovered(NodeId, u64, Index),
     /// A marker file could not be written, for this reason. Only later starts need it, so this
     /// start continues.

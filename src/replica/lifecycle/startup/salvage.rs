@@ -36,7 +36,8 @@ pub struct SalvagedStore {
 /// Tracks what the salvage has substituted for lost data, and what it must report.
 #[derive(Debug, Default)]
 struct SalvageRepairs {
-    /// A log entry or a part of the snapshot has been lost to corruption. Later commands may depend on it, so from then on they run without permission checks, and missing leases are recreated.
+    /// A log entry or a part of the snapshot has been lost to corruption. Later commands may depend
+    /// on it, so from then on they run without permission checks, and missing leases are recreated.
     has_gap: bool,
     /// The leases that have existed in the store since the last gap. If one of them is missing now,
     /// an intact entry has ended it, so it must not be recreated.
@@ -100,7 +101,9 @@ impl SalvagedStore {
         }
     }
 
-    /// Returns the salvaged store, and the problems to report to the operator: leases that had to be recreated, and changes to users or roles that could not be applied. The caller reports the lost log entries and key versions itself.
+    /// Returns the salvaged store, and the problems to report to the operator: leases that had to
+    /// be recreated, and changes to users or roles that could not be applied. The caller reports
+    /// the lost log entries and key versions itself.
     #[must_use]
     pub fn finish(self) -> (RebuiltStore, Vec<SalvageFinding>) {
         let SalvagedStore {
@@ -121,7 +124,9 @@ impl SalvagedStore {
 }
 
 impl SalvageRepairs {
-    /// Records that log entries or parts of the snapshot are lost to corruption at this point. Later commands may depend on the lost data, such as a delete that freed quota, so this relaxes the store's checks to keep it from rejecting them.
+    /// Records that log entries or parts of the snapshot are lost to corruption at this point.
+    /// Later commands may depend on the lost data, such as a delete that freed quota, so this
+    /// relaxes the store's checks to keep it from rejecting them.
     fn note_gap(&mut self, store: &mut Store) {
         self.has_gap = true;
         self.known_leases = store.lease_ids().collect();
@@ -135,7 +140,9 @@ impl SalvageRepairs {
         renew(store, self.known_leases.difference(&replaced).copied().collect());
     }
 
-    /// Applies a command of the entry at `index`, after earlier data was lost to corruption. If the command uses a lease whose grant may be among the lost data, creates that lease first, so that the store does not reject the command.
+    /// Applies a command of the entry at `index`, after earlier data was lost to corruption. If the
+    /// command uses a lease whose grant may be among the lost data, creates that lease first, so
+    /// that the store does not reject the command.
     fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
         let command = if let Command::AsUser(_, command) = command { *command } else { command };
 

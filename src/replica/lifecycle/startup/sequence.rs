@@ -38,10 +38,13 @@ use crate::types::{
 #[derive(Debug)]
 pub struct StartSequence {
     steps: StartStepExecutor,
-    /// The first startup step, if the caller has already read the data directory and chosen it. Using it avoids reading the directory and the log a second time.
+    /// The first startup step, if the caller has already read the data directory and chosen it.
+    /// Using it avoids reading the directory and the log a second time.
     first_decision: Option<Box<StartDecision>>,
     query: Option<StartupQuery>,
-    /// A server that was restored from a backup and has no seeds first listens for other servers with the same backup. This is set once it has done so, so that it does not listen again before it creates its cluster.
+    /// A server that was restored from a backup and has no seeds first listens for other servers
+    /// with the same backup. This is set once it has done so, so that it does not listen again
+    /// before it creates its cluster.
     has_listened: bool,
 }
 
@@ -72,7 +75,9 @@ impl StartSequence {
         StartSequence { steps, first_decision: None, query: None, has_listened: false }
     }
 
-    /// Uses `decision`, which the caller has already derived from the data directory, as the first startup step. That avoids reading the directory and the log twice. The decision must have been made with the same options, and the directory must not have changed since.
+    /// Uses `decision`, which the caller has already derived from the data directory, as the first
+    /// startup step. That avoids reading the directory and the log twice. The decision must have
+    /// been made with the same options, and the directory must not have changed since.
     #[must_use]
     pub fn with_decision(self, decision: StartDecision) -> StartSequence {
         StartSequence { first_decision: Some(decision.into()), ..self }
@@ -200,7 +205,8 @@ impl StartSequence {
                 StartStep::Force => match ForceCheck::new(files, decision, &self.steps.options)? {
                     Some(check) => self.query = Some(StartupQuery::ForcedRecovery(check.into())),
                     None => {
-                        // A forced recovery was requested, but the server belongs to no cluster. Drop the request, and continue with a normal start.
+                        // A forced recovery was requested, but the server belongs to no cluster.
+                        // Drop the request, and continue with a normal start.
                         self.steps.has_forced = true;
                         self.steps.options.recovery = None;
                     }
@@ -273,7 +279,9 @@ impl StartSequence {
                 requester.handle_response(from, reply, now_ms)
             }
             Some(StartupQuery::ReservedEntry(member, _, end_ms, _)) => {
-                // This server is asking whether its etcd peers have migrated without it. The initial deadline is long, in case the network is only slow. Once any request has been answered or has failed, shorten it.
+                // This server is asking whether its etcd peers have migrated without it. The
+                // initial deadline is long, in case the network is only slow. Once any request has
+                // been answered or has failed, shorten it.
                 *end_ms = (*end_ms).min(Some(now_ms + RECOVERY_POLL_MS));
                 if let Some(reply) = reply.and_then(|bytes| DiscoveryReply::from_bytes(&bytes))
                     && reply.reserved_id == Some(member.id)

@@ -53,7 +53,9 @@ pub fn record_shutdown(
             )?;
         }
         ShutdownReason::RestartEmpty(cluster) => {
-            // This server never received data from its cluster, and now gives that cluster up. Give it a new node id, because gossip and the folders of set-aside files assume that a node id belongs to only one cluster.
+            // This server never received data from its cluster, and now gives that cluster up. Give
+            // it a new node id, because gossip and the folders of set-aside files assume that a
+            // node id belongs to only one cluster.
             let identity =
                 ServerIdentity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
             StagedMember::blank(identity)
@@ -87,7 +89,9 @@ pub fn resume(files: &mut impl DataDirFiles, member_dir: MemberDir) -> io::Resul
     Ok(was_fenced)
 }
 
-/// Records that `quota-bytes` is now enforced, so that later starts keep enforcing it even if the store is above it. A store that already exceeds a newly set quota is exempt until it has been within that quota once.
+/// Records that `quota-bytes` is now enforced, so that later starts keep enforcing it even if the
+/// store is above it. A store that already exceeds a newly set quota is exempt until it has been
+/// within that quota once.
 ///
 /// # Errors
 /// When the directory cannot be written.

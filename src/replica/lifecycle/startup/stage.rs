@@ -47,11 +47,13 @@ impl StageError {
 /// The contents of the files to stage for a new member.
 pub(super) struct StagedMember {
     pub(super) identity: ServerIdentity,
-    /// The source of the keys, and the Raft configuration, from which the member's first snapshot is written. `None` if the member starts empty and receives both from the leader.
+    /// The source of the keys, and the Raft configuration, from which the member's first snapshot
+    /// is written. `None` if the member starts empty and receives both from the leader.
     pub(super) first: Option<(StagedOrigin, Configuration)>,
     /// The names and contents of the member's marker files.
     pub(super) markers: Vec<(&'static str, Vec<u8>)>,
-    /// The subfolder in which the previous member's files are kept once the new files replace them. `None` if the old files hold no other data than the new ones, and can be deleted.
+    /// The subfolder in which the previous member's files are kept once the new files replace them.
+    /// `None` if the old files hold no other data than the new ones, and can be deleted.
     pub(super) quarantine: Option<QuarantineDir>,
 }
 
@@ -108,7 +110,9 @@ impl StagedOrigin {
         }
     }
 
-    /// Reads the next part of the source snapshot, passes it to `encoder`, and returns the bytes to write to the new snapshot file. The header must have been read already. As with [`encode`], `encoder` becomes `None` after the footer.
+    /// Reads the next part of the source snapshot, passes it to `encoder`, and returns the bytes to
+    /// write to the new snapshot file. The header must have been read already. As with [`encode`],
+    /// `encoder` becomes `None` after the footer.
     fn copy(
         &mut self,
         files: &impl DataDirFiles,

@@ -51,9 +51,12 @@ pub(super) struct StartStepExecutor {
     unix_ms: u64,
     /// The identity that the server gets if the directory has none, or if it heals.
     pub(super) new_identity: ServerIdentity,
-    /// This start has already executed or dismissed `force-new-cluster`. Its remaining steps ignore the setting, so that they do not force a second cluster.
+    /// This start has already executed or dismissed `force-new-cluster`. Its remaining steps ignore
+    /// the setting, so that they do not force a second cluster.
     pub(super) has_forced: bool,
-    /// The request of `mokv recover` to force a new cluster, and the error message to report if no cluster results. `options` drops the request once it is executed or rejected, so it is kept here to report the outcome at the end of the start.
+    /// The request of `mokv recover` to force a new cluster, and the error message to report if no
+    /// cluster results. `options` drops the request once it is executed or rejected, so it is kept
+    /// here to report the outcome at the end of the start.
     pub(super) order: Option<(RecoveryOrder, String)>,
     /// The addresses of other servers that the steps have found, for the replica to contact.
     pub(super) seeds: Vec<String>,
@@ -119,7 +122,10 @@ impl StartStepExecutor {
         let unreadable = |cause| StartError::unreadable_restore(&self.options.data_dir, cause);
         let backup = files.import().map_err(unreadable)?;
         if state.frozen_import().is_some_and(|copy| copy.origin == backup.origin) {
-            // etcd has run on this directory since the last import, but its data is unchanged. Keep the existing import, and only update the checksum of etcd's files. A new import would lose this server's node id and Paxos promises, on which the other bootstrapping servers rely.
+            // etcd has run on this directory since the last import, but its data is unchanged. Keep
+            // the existing import, and only update the checksum of etcd's files. A new import would
+            // lose this server's node id and Paxos promises, on which the other bootstrapping
+            // servers rely.
             return Ok(files.replace_atomically(
                 &state.member_dir.path(layout::IMPORTED),
                 import_record(state),
@@ -167,7 +173,9 @@ impl StartStepExecutor {
         Ok(())
     }
 
-    /// Prepares this server to join a cluster that has migrated from etcd without it, and has reserved its etcd member id. Writes the files of an empty member into the staging folder; the server later copies the data from the leader.
+    /// Prepares this server to join a cluster that has migrated from etcd without it, and has
+    /// reserved its etcd member id. Writes the files of an empty member into the staging folder;
+    /// the server later copies the data from the leader.
     pub(super) fn join_migrated_cluster(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -187,7 +195,9 @@ impl StartStepExecutor {
         Ok(())
     }
 
-    /// Writes the files of a new single-member cluster with this member's data into the staging folder, from which a later step moves them into place. `check` must have found no working cluster among the other members.
+    /// Writes the files of a new single-member cluster with this member's data into the staging
+    /// folder, from which a later step moves them into place. `check` must have found no working
+    /// cluster among the other members.
     pub(super) fn force(
         &mut self,
         files: &mut impl DataDirFiles,
@@ -252,7 +262,9 @@ impl StartStepExecutor {
             self.has_forced = true;
         }
         write_etcd_guard(files, member_dir)?;
-        // The restore wrote its snapshot for a cluster with only this server. If that is the cluster to enter, the snapshot need not be rewritten, and only the marker of the restore is removed.
+        // The restore wrote its snapshot for a cluster with only this server. If that is the
+        // cluster to enter, the snapshot need not be rewritten, and only the marker of the restore
+        // is removed.
         if (member_dir, cluster, &first) == (old, alone.cluster, &alone.initial_configuration) {
             return Ok(files.remove_if_exists(&member_dir.path(layout::RESTORED))?);
         }
@@ -378,7 +390,9 @@ impl StartStepExecutor {
         })
     }
 
-    /// Converts the log and snapshot that were read from disk into the storage layer's state, the disk operations that must run before the replica starts, and Raft's initial state. If `recovered_log` is `None`, creates them for a new, empty server.
+    /// Converts the log and snapshot that were read from disk into the storage layer's state, the
+    /// disk operations that must run before the replica starts, and Raft's initial state. If
+    /// `recovered_log` is `None`, creates them for a new, empty server.
     fn recover(
         &mut self,
         recovered_log: Option<RecoveredState<StoredLogSummary>>,

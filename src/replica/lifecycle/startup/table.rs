@@ -46,15 +46,21 @@ pub struct StartOptions {
     pub peers: PeerSettings,
     /// This server's own socket address, by which it recognizes itself among its resolved seeds.
     pub addr: SocketAddr,
-    /// This server has seeds other than itself, or is configured to expect other initial members. After a restore, it must then agree on the new cluster with those servers instead of creating it alone.
+    /// This server has seeds other than itself, or is configured to expect other initial members.
+    /// After a restore, it must then agree on the new cluster with those servers instead of
+    /// creating it alone.
     pub has_others: bool,
     /// The configured seeds, without this server's own address.
     pub seeds: Vec<String>,
-    /// Set if this process restarts its replica because it found corrupt data while running. Holds the description of the corruption. The start then asks to copy the data again from the cluster, or fails.
+    /// Set if this process restarts its replica because it found corrupt data while running. Holds
+    /// the description of the corruption. The start then asks to copy the data again from the
+    /// cluster, or fails.
     pub corruption: Option<String>,
-    /// Set if this process restarts its replica because the leader removed it after `dead-server-timeout-ms`. The new replica then rejoins the same cluster under a new id.
+    /// Set if this process restarts its replica because the leader removed it after
+    /// `dead-server-timeout-ms`. The new replica then rejoins the same cluster under a new id.
     pub rejoin: Option<RejoinPlan>,
-    /// Set if this process restarts its replica because the operator has confirmed `mokv recover`. The start then forces a new single-member cluster from this member's data.
+    /// Set if this process restarts its replica because the operator has confirmed `mokv recover`.
+    /// The start then forces a new single-member cluster from this member's data.
     pub recovery: Option<RecoveryOrder>,
     /// The size of a segment of the log.
     pub segment_bytes: u64,
@@ -83,9 +89,11 @@ impl StartOptions {
         }
     }
 
-    /// Returns the record of the restore in `dir`, if the server should first listen for other servers with the same backup before it creates a cluster alone.
+    /// Returns the record of the restore in `dir`, if the server should first listen for other
+    /// servers with the same backup before it creates a cluster alone.
     ///
-    /// That is the case if the backup names no members, `force-new-cluster` is off, and other machines can dial this server. They may have it as their seed even though it has none.
+    /// That is the case if the backup names no members, `force-new-cluster` is off, and other
+    /// machines can dial this server. They may have it as their seed even though it has none.
     pub(super) fn restore_without_peers<'a>(
         &self,
         dir: &'a DataDirScan,
@@ -96,7 +104,9 @@ impl StartOptions {
         if may_have_peers { dir.restored.iter().flatten().next() } else { None }
     }
 
-    /// Returns whether a server that was restored from a backup creates its cluster alone, without agreeing on it with other servers. `listed` is the number of voters that the backup's etcd database names, or 0 if it names none.
+    /// Returns whether a server that was restored from a backup creates its cluster alone, without
+    /// agreeing on it with other servers. `listed` is the number of voters that the backup's etcd
+    /// database names, or 0 if it names none.
     pub(super) fn bootstraps_alone(&self, listed: usize) -> bool {
         listed <= 1 && !self.has_others
     }
@@ -134,9 +144,11 @@ pub enum StartStep {
 /// What a [`StartStep::Convert`] does to a directory of release 0.3.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LegacyConversion {
-    /// Record that the snapshot that `etcdutl` restored into this directory must not be imported, because the member's own data is newer.
+    /// Record that the snapshot that `etcdutl` restored into this directory must not be imported,
+    /// because the member's own data is newer.
     IgnoreRestore,
-    /// Finish a forced recovery that mökv 0.3.0 began, by creating the new cluster from the backup file that it left behind.
+    /// Finish a forced recovery that mökv 0.3.0 began, by creating the new cluster from the backup
+    /// file that it left behind.
     FinishForce,
 }
 
@@ -174,10 +186,14 @@ pub(super) fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep 
             let mark = format!("{path}/{}", dir.member_dir.path(layout::RESTORED));
             StartStep::Fail(StartError::corrupt_restore(&mark, cause))
         }
-        // This restored server has already agreed on a cluster with the other initial members, which rely on its node id. So it enters that cluster, even if its settings have changed since.
+        // This restored server has already agreed on a cluster with the other initial members,
+        // which rely on its node id. So it enters that cluster, even if its settings have changed
+        // since.
         DirState::Restored { cluster_choice: Some(_), .. } => StartStep::Adopt,
         DirState::Restored { listed, .. } if options.bootstraps_alone(*listed) => StartStep::Adopt,
-        // This restored server must agree on the new cluster with the other servers, which the replica does by Paxos. That holds even with `force-new-cluster`: if this server created a cluster alone, the other restored servers would create a second one.
+        // This restored server must agree on the new cluster with the other servers, which the
+        // replica does by Paxos. That holds even with `force-new-cluster`: if this server created a
+        // cluster alone, the other restored servers would create a second one.
         DirState::Restored { .. } => StartStep::Open,
 
         DirState::Member(_) if options.recovery.is_some() => StartStep::Force,
@@ -197,14 +213,19 @@ pub(super) fn next_step(dir: &DataDirScan, options: &StartOptions) -> StartStep 
 /// Returns whether the etcd member in this directory may have peers that have migrated to mökv
 /// without it.
 fn may_have_migrated_peers(dir: &DataDirScan, etcd: EtcdFiles, options: &StartOptions) -> bool {
-    // The server may have peers even if etcd's database lists no other member, because emptying the directory loses that list. So also ask if the settings name other servers. A cluster's first member has no such settings, so ask as well if its database has no keys and other machines can dial it.
+    // The server may have peers even if etcd's database lists no other member, because emptying the
+    // directory loses that list. So also ask if the settings name other servers. A cluster's first
+    // member has no such settings, so ask as well if its database has no keys and other machines
+    // can dial it.
     let may_be_emptied =
         !dir.has_data && (options.has_others || !etcd.has_keys() && !is_local(&options.peers.addr));
     dir.etcd_member.as_ref().is_some_and(|member| !member.others.is_empty() || may_be_emptied)
 }
 
 impl StartStep {
-    /// Returns whether this step only tidies the data directory or finishes earlier work, so that another step follows. Such a step does not read the server's stored peer address, so the address to advertise may still change.
+    /// Returns whether this step only tidies the data directory or finishes earlier work, so that
+    /// another step follows. Such a step does not read the server's stored peer address, so the
+    /// address to advertise may still change.
     #[must_use]
     pub fn is_preliminary(&self) -> bool {
         use StartStep::{Adopt, Convert, DropStaged, FinishQuarantine, Switch};
@@ -220,7 +241,10 @@ impl StartStep {
 }
 
 impl DataDirScan {
-    /// Returns why a server in this directory must not bootstrap an empty cluster, even if its settings allow that. The directory has held a member, was told to join an existing cluster, or has another program's data. Clients would take an empty cluster for the one with their keys.
+    /// Returns why a server in this directory must not bootstrap an empty cluster, even if its
+    /// settings allow that. The directory has held a member, was told to join an existing cluster,
+    /// or has another program's data. Clients would take an empty cluster for the one with their
+    /// keys.
     pub(super) fn bootstrap_ban(&self, options: &StartOptions) -> Option<ClusterWaitReason> {
         let has_cluster = self.identity.is_some_and(|identity| identity.cluster.is_some());
         let has_lost_flags = options.settings.initial_state == Some(InitialState::Omitted);

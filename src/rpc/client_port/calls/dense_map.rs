@@ -11,7 +11,8 @@ use slab::Slab;
 pub(super) struct DenseMap<T> {
     /// The index in `values` of each token.
     slots: HashMap<u64, usize, FixedState>,
-    /// The values, each stored with its key. When `shrink` compacts the slab, it needs the key of each moved value to update its index in `slots`.
+    /// The values, each stored with its key. When `shrink` compacts the slab, it needs the key of
+    /// each moved value to update its index in `slots`.
     values: Slab<(u64, T)>,
 }
 

@@ -79,26 +79,34 @@ pub(super) struct ConnectionCalls<B: ServiceBackend, R: HttpResponder> {
     waiting: HashMap<u64, WaitingCall<R>, FixedState>,
     /// The bidirectional streams, and the calls whose response is sent piece by piece.
     sending: HashMap<u64, Box<SendingCall<R>>, FixedState>,
-    /// The calls that arrived inside a pipeline, a bidirectional stream whose messages each carry many calls. The stream itself is a separate call in `sending`.
+    /// The calls that arrived inside a pipeline, a bidirectional stream whose messages each carry
+    /// many calls. The stream itself is a separate call in `sending`.
     pipelined: DenseMap<OpenPipelinedCall>,
-    /// The queues of requests and results of each pipeline (a stream that carries many calls), under the key that the stream has in `sending`.
+    /// The queues of requests and results of each pipeline (a stream that carries many calls),
+    /// under the key that the stream has in `sending`.
     pipelines: HashMap<u64, Box<PipelineState>, FixedState>,
     /// The tokens of the calls in `sending` that were woken and can make progress.
     ready: Arc<ReadyStreams>,
     /// The deadlines of the calls that have one, earliest first.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// The number of incomplete requests that this connection last added to the thread's total, [`PortState::incomplete_requests`]. The next update subtracts it again.
+    /// The number of incomplete requests that this connection last added to the thread's total,
+    /// [`PortState::incomplete_requests`]. The next update subtracts it again.
     reported_request_count: usize,
     /// True once the server shuts down. Calls without a natural end, such as watches, are then
     /// rejected.
     is_draining: bool,
-    /// The free space in the socket's send buffer, in bytes. It is read at the start of each iteration of the connection's event loop, and reduced as responses are written. Responses that do not fit wait in `sending`.
+    /// The free space in the socket's send buffer, in bytes. It is read at the start of each
+    /// iteration of the connection's event loop, and reduced as responses are written. Responses
+    /// that do not fit wait in `sending`.
     writable_bytes: usize,
-    /// The time for which the client has read nothing from its socket, although bytes were waiting for it. The connection is closed once this exceeds `max_unread_ms`.
+    /// The time for which the client has read nothing from its socket, although bytes were waiting
+    /// for it. The connection is closed once this exceeds `max_unread_ms`.
     unread_ms: u64,
-    /// The time at which the current iteration of the connection's event loop began. All calls that begin or end in the iteration use it, which saves reading the clock for each.
+    /// The time at which the current iteration of the connection's event loop began. All calls that
+    /// begin or end in the iteration use it, which saves reading the clock for each.
     now: Instant,
-    /// The time at which a response was last sent or a call last ended. It decides which idle connection is closed first at the connection limit. See [`ConnectionUsage::last_used`].
+    /// The time at which a response was last sent or a call last ended. It decides which idle
+    /// connection is closed first at the connection limit. See [`ConnectionUsage::last_used`].
     last_used: Instant,
 }
 
@@ -162,14 +170,17 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         for (token, watch) in Vec::from_iter(endless.map(|call| (call.token, watch_of(call)))) {
             match (self.pipelines.get_mut(&token), watch) {
                 (Some(pipeline), _) => pipeline.stop(Ok(())),
-                // Do not abort a watch here, but ask the service that runs it to end it. An idle watch may need to be sent a final response first.
+                // Do not abort a watch here, but ask the service that runs it to end it. An idle
+                // watch may need to be sent a final response first.
                 (None, Some(id)) => self.port.backend.send(id, CallInput::Drain),
                 (None, None) => self.abort(token, |_| Error::ShuttingDown.into()),
             }
         }
     }
 
-    /// Returns whether the connection has open calls, and when it was last used. That decides whether it is closed as idle, and which connection is closed to make room at the connection limit.
+    /// Returns whether the connection has open calls, and when it was last used. That decides
+    /// whether it is closed as idle, and which connection is closed to make room at the connection
+    /// limit.
     pub(super) fn usage(&self, is_established: bool) -> ConnectionUsage {
         ConnectionUsage { is_established, is_busy: self.is_busy(), last_used: self.last_used }
     }
@@ -184,18 +195,23 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Resets the count of work spent on decompressing requests and converting them to protobuf. Call it at the start of each poll of the connection's task, because that work is limited per poll.
+    /// Resets the count of work spent on decompressing requests and converting them to protobuf.
+    /// Call it at the start of each poll of the connection's task, because that work is limited per
+    /// poll.
     pub(super) fn begin_time_slice(&mut self) {
         self.budgets.work_bytes = 0;
     }
 
-    /// Caches the current time and the free space in the socket's send buffer for the methods that follow. Call it at the start of each iteration of the connection's event loop.
+    /// Caches the current time and the free space in the socket's send buffer for the methods that
+    /// follow. Call it at the start of each iteration of the connection's event loop.
     pub(super) fn begin_pass(&mut self, now: Instant, writable_bytes: usize) {
         self.now = now;
         self.writable_bytes = writable_bytes;
     }
 
-    /// Returns true if the error responses that the client has left unread exceed its memory limit, so that the connection must be closed. If the socket's send buffer has space, the client is reading again, and the count of unread responses is reset first.
+    /// Returns true if the error responses that the client has left unread exceed its memory limit,
+    /// so that the connection must be closed. If the socket's send buffer has space, the client is
+    /// reading again, and the count of unread responses is reset first.
     pub(super) fn has_too_many_failures(&mut self, writable_bytes: usize) -> bool {
         if writable_bytes > 0 {
             self.memory.release_unsent_failures();
@@ -250,7 +266,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Takes the responses and errors that have been queued for this connection, and passes each to its call.
+    /// Takes the responses and errors that have been queued for this connection, and passes each to
+    /// its call.
     pub(super) fn process_outputs(&mut self) {
         while let Some((token, output)) = self.inbox.pop() {
             if let Some(waiting) = self.waiting.remove(&token) {
@@ -281,7 +298,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             self.receiving.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
         let waiting = self.waiting.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
 
-        // A call in `sending` is woken when its client cancels it, and `poll_sending` normally ends it then. But `poll_sending` does nothing while the socket's send buffer is full, so in that case check all those calls here.
+        // A call in `sending` is woken when its client cancels it, and `poll_sending` normally ends
+        // it then. But `poll_sending` does nothing while the socket's send buffer is full, so in
+        // that case check all those calls here.
         let checked_count = if self.writable_bytes == 0 { usize::MAX } else { 0 };
         let sending = self.sending.iter_mut().take(checked_count).filter_map(|(token, entry)| {
             entry
@@ -312,9 +331,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Fails the calls whose client sends or reads too slowly, and frees unused memory. Call it every `tick_ms`.
+    /// Fails the calls whose client sends or reads too slowly, and frees unused memory. Call it
+    /// every `tick_ms`.
     ///
-    /// `has_read` is true if the client has read from its socket since this method last ran, or no bytes are waiting for it. Returns true if the client has read nothing for too long, and the connection must be closed.
+    /// `has_read` is true if the client has read from its socket since this method last ran, or no
+    /// bytes are waiting for it. Returns true if the client has read nothing for too long, and the
+    /// connection must be closed.
     pub(super) fn tick(&mut self, has_read: bool) -> bool {
         self.memory.shrink(self.open_call_count());
         self.pipelined.shrink();
@@ -327,7 +349,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 .then_some(*token)
         });
 
-        // Find the calls to abort: those whose client has stopped reading the response, and those whose client has stopped in the middle of a large message while other requests wait for its reserved memory.
+        // Find the calls to abort: those whose client has stopped reading the response, and those
+        // whose client has stopped in the middle of a large message while other requests wait for
+        // its reserved memory.
         let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
             let StreamingResponse { writer, requests, .. } = &mut sending.streaming;
             if let Some(reader) = requests.as_mut() {
@@ -350,7 +374,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.unread_ms > limits.max_unread_ms
     }
 
-    /// Returns the approximate number of calls for which the connection must reserve memory. That includes cancelled calls that are still being executed, because they still use memory.
+    /// Returns the approximate number of calls for which the connection must reserve memory. That
+    /// includes cancelled calls that are still being executed, because they still use memory.
     fn open_call_count(&self) -> usize {
         self.receiving.len()
             + self.inbox.outstanding_calls().max(self.pipelined.len())
@@ -413,7 +438,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Opens a bidirectional stream, such as a watch. The call is submitted at once with an empty request. The client's messages are read later, when the service that executes the call asks for them.
+    /// Opens a bidirectional stream, such as a watch. The call is submitted at once with an empty
+    /// request. The client's messages are read later, when the service that executes the call asks
+    /// for them.
     fn open_duplex(&mut self, ReceivingCall { mut call, body, responder }: ReceivingCall<R>) {
         match self.decode(&call, Bytes::new()) {
             Ok(request) => {
@@ -438,7 +465,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
     ) {
         match (output, call.page.take()) {
             (output, Some(mut page)) => {
-                // This is the result of one check of a health endpoint such as `/readyz`. Such a check reads no value, so its response is never split, and always arrives in `CallOutput::End`.
+                // This is the result of one check of a health endpoint such as `/readyz`. Such a
+                // check reads no value, so its response is never split, and always arrives in
+                // `CallOutput::End`.
                 page.record(if let CallOutput::End(result) = output { result } else { Ok(None) });
                 self.run_next_check(call, responder, page);
             }
@@ -481,7 +510,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
     }
 
-    /// Queues a small, complete response, such as an error, without waiting for the client to read. If the socket's send buffer is full, the response counts against the client's memory limit, so that unread responses cannot pile up without bound.
+    /// Queues a small, complete response, such as an error, without waiting for the client to read.
+    /// If the socket's send buffer is full, the response counts against the client's memory limit,
+    /// so that unread responses cannot pile up without bound.
     fn reply(&mut self, responder: R, response: http::Response<Bytes>) -> Result<(), AbortReason> {
         if self.writable_bytes == 0 {
             self.memory.charge_unsent_failure();

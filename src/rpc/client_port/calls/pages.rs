@@ -17,7 +17,9 @@ use crate::rpc::client_port::streaming::{NextStep, StreamingResponse};
 use crate::service::{GrpcCode, HealthPage};
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    /// Continues a request to a health endpoint such as `/readyz`, whose checks run one after another. Submits the next check like an ordinary call, or sends the HTTP response if no check is left.
+    /// Continues a request to a health endpoint such as `/readyz`, whose checks run one after
+    /// another. Submits the next check like an ordinary call, or sends the HTTP response if no
+    /// check is left.
     pub(super) fn run_next_check(
         &mut self,
         mut call: OpenCall,
@@ -37,7 +39,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| end));
         };
 
-        // End the call of the previous check, and reuse `call` for the next one. Each check is executed as a separate call, so it gets a new id and its own deadline.
+        // End the call of the previous check, and reuse `call` for the next one. Each check is
+        // executed as a separate call, so it gets a new id and its own deadline.
         self.close(&call, LastResponse::Sent);
         let timeout = Some(Duration::from_millis(HealthPage::TIMEOUT_MS));
         call.page = Some(page);

@@ -52,23 +52,32 @@ const RESULT_BATCH_BYTES: usize = 32 << 10;
 /// socket while requests still arrive resets it, and the client could lose results.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The queued requests and results of one pipeline, a bidirectional stream whose messages each carry many calls.
+/// The queued requests and results of one pipeline, a bidirectional stream whose messages each
+/// carry many calls.
 pub(super) struct PipelineState {
     waker: Waker,
     /// The received messages, or their unread remainders, whose calls have not been started yet.
     messages: VecDeque<Bytes>,
-    /// The bytes that `messages` have reserved from the memory limit for large requests. They are released only after all calls in `messages` have started, so such a call could deadlock if it waited for memory under the same limit. Instead, those calls may exceed the limit by about this amount.
+    /// The bytes that `messages` have reserved from the memory limit for large requests. They are
+    /// released only after all calls in `messages` have started, so such a call could deadlock if
+    /// it waited for memory under the same limit. Instead, those calls may exceed the limit by
+    /// about this amount.
     admitted_bytes: usize,
-    /// The bytes by which the calls in `messages` have exceeded the memory limit for large requests. While this is above `admitted_bytes`, no further call starts until the open ones have ended.
+    /// The bytes by which the calls in `messages` have exceeded the memory limit for large
+    /// requests. While this is above `admitted_bytes`, no further call starts until the open ones
+    /// have ended.
     overdraft_bytes: usize,
     open_call_count: usize,
-    /// The calls whose large request waits until memory can be reserved for it, oldest first. Each is identified by its key in `ConnectionCalls::pipelined`.
+    /// The calls whose large request waits until memory can be reserved for it, oldest first. Each
+    /// is identified by its key in `ConnectionCalls::pipelined`.
     admitting: VecDeque<u64>,
     /// The tokens of the calls whose result is ready to be encoded, in one queue for small results
     /// and one for large ones.
     small_results: VecDeque<u64>,
     large_results: VecDeque<u64>,
-    /// The total size of the results in `small_results`. Only large responses have memory reserved when they are produced, so the stream counts these bytes against the client's memory limit itself.
+    /// The total size of the results in `small_results`. Only large responses have memory reserved
+    /// when they are produced, so the stream counts these bytes against the client's memory limit
+    /// itself.
     small_result_bytes: usize,
     /// The tokens of the calls whose results are encoded, and wait for the client's flow-control
     /// window.
@@ -80,10 +89,12 @@ pub(super) struct PipelineState {
     has_sent_last: bool,
 }
 
-/// An open call that arrived inside a pipeline, a bidirectional stream whose messages each carry many calls.
+/// An open call that arrived inside a pipeline, a bidirectional stream whose messages each carry
+/// many calls.
 pub(super) struct OpenPipelinedCall {
     pub(super) call: OpenCall,
-    /// Identifies the gRPC stream on which this call arrived, and on which its result is sent. It is a key of `ConnectionCalls::pipelines`.
+    /// Identifies the gRPC stream on which this call arrived, and on which its result is sent. It
+    /// is a key of `ConnectionCalls::pipelines`.
     stream_token: u64,
     /// The id that the client chose for the call, and by which it matches the result.
     id: u64,
@@ -92,13 +103,16 @@ pub(super) struct OpenPipelinedCall {
     result: Result<SmallVec<Response, 1>, Error>,
 }
 
-/// The stage of one of the many calls that share a pipeline stream, from its arrival until its result is sent.
+/// The stage of one of the many calls that share a pipeline stream, from its arrival until its
+/// result is sent.
 enum PipelinedStage {
     /// The request waits until the memory budget for large requests has room.
     Admitting(Box<QueuedRequest>),
     /// The service is executing the call.
     Waiting,
-    /// The result is complete, and waits to be encoded into a response message. Holds the bytes that it added to [`PipelineState::small_result_bytes`], to subtract them then. That is zero for a large result.
+    /// The result is complete, and waits to be encoded into a response message. Holds the bytes
+    /// that it added to [`PipelineState::small_result_bytes`], to subtract them then. That is zero
+    /// for a large result.
     ResultQueued(usize),
     /// The result is part of a response message that waits for the client's window.
     Encoded,
@@ -108,7 +122,8 @@ enum PipelinedStage {
 struct QueuedRequest {
     /// The encoded request.
     message: Bytes,
-    /// The pending reservation of memory for the request. The request is executed once it is granted.
+    /// The pending reservation of memory for the request. The request is executed once it is
+    /// granted.
     request_permit: BudgetPermit,
     /// Charges `message` to the buffer budget while it waits.
     _buffer_permit: BudgetPermit,
@@ -132,7 +147,9 @@ impl PipelineState {
         })
     }
 
-    /// Reserves `bytes` of memory for a large call. Returns false if the call must wait for memory. If the stream message that contains the call holds reserved memory itself, waiting could deadlock, so the call exceeds the memory limit instead.
+    /// Reserves `bytes` of memory for a large call. Returns false if the call must wait for memory.
+    /// If the stream message that contains the call holds reserved memory itself, waiting could
+    /// deadlock, so the call exceeds the memory limit instead.
     fn try_acquire(&mut self, permit: &mut BudgetPermit, bytes: usize) -> bool {
         let fits = permit.try_acquire(bytes);
         if !fits && self.admitted_bytes > 0 {
@@ -142,7 +159,9 @@ impl PipelineState {
         fits || self.admitted_bytes > 0
     }
 
-    /// Returns true if the stream's received messages hold reserved memory only because the server is still executing earlier calls, and not because the client fails to read its results. The check for slow clients must then not abort the stream.
+    /// Returns true if the stream's received messages hold reserved memory only because the server
+    /// is still executing earlier calls, and not because the client fails to read its results. The
+    /// check for slow clients must then not abort the stream.
     pub(super) fn awaits_service(&self) -> bool {
         self.admitted_bytes > 0 && self.encoded.is_empty()
     }
@@ -164,7 +183,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), AbortReason>> {
         let token = stream.call.token;
-        // The server's first response on the stream tells the client the stream's limits, and queuing it sets `next_step` to `Finish`. None of the calls that the stream carries may start before that.
+        // The server's first response on the stream tells the client the stream's limits, and
+        // queuing it sets `next_step` to `Finish`. None of the calls that the stream carries may
+        // start before that.
         if stream.streaming.next_step == NextStep::Finish {
             let is_sent = self.send_results(stream, cx)?.is_ready();
             if self.pipeline(token).has_sent_last {
@@ -179,7 +200,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             }
         }
 
-        // Buffer the request bytes whose calls cannot start yet, so that they count against the client's memory limit. If they exceed it, stop the stream.
+        // Buffer the request bytes whose calls cannot start yet, so that they count against the
+        // client's memory limit. If they exceed it, stop the stream.
         let is_stopping = self.pipeline(token).final_status.is_some();
         match stream.requests().buffer_input(&self.budgets, cx) {
             Err(AbortReason::Failed(_)) if is_stopping => {}
@@ -187,7 +209,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             other => other?,
         }
 
-        // Count the results that the client has not received yet against its memory limit, so that a client that does not read cannot hold unlimited memory.
+        // Count the results that the client has not received yet against its memory limit, so that
+        // a client that does not read cannot hold unlimited memory.
         let waiting_bytes: usize =
             stream.streaming.writer.pending_chunks.iter().map(Bytes::len).sum();
         let small_result_bytes =
@@ -200,7 +223,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         self.pipelines.get_mut(&token).expect("its stream is open")
     }
 
-    /// Starts the calls in the messages that `stream` has received, as far as the limits on open calls and memory allow. The rest stay queued: this method runs again whenever one of the stream's calls ends.
+    /// Starts the calls in the messages that `stream` has received, as far as the limits on open
+    /// calls and memory allow. The rest stay queued: this method runs again whenever one of the
+    /// stream's calls ends.
     fn begin_calls(
         &mut self,
         stream: &mut SendingCall<R>,
@@ -211,7 +236,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         loop {
             let has_memory = self.memory.try_reserve_call(self.open_call_count(), false);
             let pipeline = self.pipelines.get_mut(&token).expect("its stream is open");
-            // If no memory can be reserved for another call, wait until an open call ends, which wakes the stream. With no open call, nothing would wake it, so start one call anyway, which fails as overloaded.
+            // If no memory can be reserved for another call, wait until an open call ends, which
+            // wakes the stream. With no open call, nothing would wake it, so start one call anyway,
+            // which fails as overloaded.
             let max_calls = if has_memory { max_calls } else { 1 };
             if pipeline.final_status.is_some() || pipeline.open_call_count >= max_calls {
                 return Ok(());
@@ -222,7 +249,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 stream.requests().finish_messages();
                 pipeline.admitted_bytes = 0;
                 pipeline.overdraft_bytes = 0;
-                // Large requests that wait for memory are kept under a second limit, `buffer_bytes`, which rejects calls when it is full. So while some wait, read no more messages once an eighth of that limit is used.
+                // Large requests that wait for memory are kept under a second limit,
+                // `buffer_bytes`, which rejects calls when it is full. So while some wait, read no
+                // more messages once an eighth of that limit is used.
                 let buffers = &self.port.buffer_bytes;
                 if !pipeline.admitting.is_empty() && buffers.used() > buffers.capacity() / 8 {
                     return Ok(());
@@ -240,7 +269,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 continue;
             };
 
-            // The calls of these messages may exceed the memory limit for large requests, but only by about as much as the messages have reserved. Beyond that, start no more calls until the open ones have ended.
+            // The calls of these messages may exceed the memory limit for large requests, but only
+            // by about as much as the messages have reserved. Beyond that, start no more calls
+            // until the open ones have ended.
             if pipeline.open_call_count == 0 {
                 pipeline.overdraft_bytes = 0;
             } else if pipeline.overdraft_bytes > pipeline.admitted_bytes {
@@ -257,7 +288,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Starts the call in `envelope`, one of the many that `stream` carries. The call fails at once if it is malformed, or if `has_memory` is false because the client has too many open calls.
+    /// Starts the call in `envelope`, one of the many that `stream` carries. The call fails at once
+    /// if it is malformed, or if `has_memory` is false because the client has too many open calls.
     fn begin_pipelined_call(
         &mut self,
         stream: &OpenCall,
@@ -294,7 +326,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Submits a request for execution. If it is large and no memory can be reserved for it now, queues it until memory is free instead. Returns the call's resulting stage.
+    /// Submits a request for execution. If it is large and no memory can be reserved for it now,
+    /// queues it until memory is free instead. Returns the call's resulting stage.
     fn admit_or_enqueue(
         &mut self,
         call: &mut OpenCall,
@@ -313,7 +346,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 .map(|()| PipelinedStage::Waiting);
         };
 
-        // The encoded request uses memory while it waits, so count it against `buffer_bytes`, and reject it if that limit is reached. That is rare, because `begin_calls` reads no new message while requests wait and more than an eighth of the limit is used.
+        // The encoded request uses memory while it waits, so count it against `buffer_bytes`, and
+        // reject it if that limit is reached. That is rare, because `begin_calls` reads no new
+        // message while requests wait and more than an eighth of the limit is used.
         let mut buffer = self.budgets.buffer_bytes.permit(self.remote.origin);
         if !buffer.resize(message.len()) {
             return Err(Error::Overloaded(OverloadCause::WaitingRequests));
@@ -357,7 +392,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Records a response chunk or an error for a call that arrived inside a pipeline (a stream that carries many calls), and queues the result for sending once it is complete. Does nothing if `token` identifies no such open call.
+    /// Records a response chunk or an error for a call that arrived inside a pipeline (a stream
+    /// that carries many calls), and queues the result for sending once it is complete. Does
+    /// nothing if `token` identifies no such open call.
     pub(super) fn handle_pipelined_output(&mut self, token: u64, output: CallOutput) {
         let Some(OpenPipelinedCall { call, stream_token, stage, result, .. }) =
             self.pipelined.get_mut(token)
@@ -369,7 +406,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let has_more = matches!(output, CallOutput::More(_));
 
         match (output, &mut *result) {
-            // The result is complete and only waits for the client to read. A further output means that the server is reclaiming the response's memory for other calls. An encoded result cannot be removed from its message, so the whole stream must end.
+            // The result is complete and only waits for the client to read. A further output means
+            // that the server is reclaiming the response's memory for other calls. An encoded
+            // result cannot be removed from its message, so the whole stream must end.
             (_, Ok(_)) if matches!(stage, PipelinedStage::Encoded) => {
                 return self.abort(stream_token, |_| Error::Unsent.into());
             }
@@ -466,7 +505,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         }
     }
 
-    /// Encodes the next results of a stream as up to two gRPC messages: a batch of small results, and then a single large result. Alternating keeps either kind from waiting for more than one message of the other kind.
+    /// Encodes the next results of a stream as up to two gRPC messages: a batch of small results,
+    /// and then a single large result. Alternating keeps either kind from waiting for more than one
+    /// message of the other kind.
     fn encode_results(&mut self, stream_token: u64) -> Bytes {
         let PipelineState { small_results, large_results, small_result_bytes, encoded, .. } =
             &mut **self.pipelines.get_mut(&stream_token).expect("its stream is open");
@@ -475,7 +516,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         );
         encoded.reserve(small_results.len());
 
-        // A message takes results until it has `batch_bytes`. For large results that is 1, so that each gets a message of its own.
+        // A message takes results until it has `batch_bytes`. For large results that is 1, so that
+        // each gets a message of its own.
         for (queue, batch_bytes) in [(small_results, RESULT_BATCH_BYTES), (large_results, 1)] {
             framing::put_unless_empty(&mut out, |out| {
                 let end = out.len() + batch_bytes;
@@ -511,7 +553,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         out.freeze()
     }
 
-    /// Cleans up after the call `token` has ended with `result`. If that call is a pipeline (a stream that carries many calls), cancels the calls that are still open in it, and returns the status to send to the client. For any other call, returns `result` unchanged.
+    /// Cleans up after the call `token` has ended with `result`. If that call is a pipeline (a
+    /// stream that carries many calls), cancels the calls that are still open in it, and returns
+    /// the status to send to the client. For any other call, returns `result` unchanged.
     pub(super) fn end_pipeline(
         &mut self,
         token: u64,

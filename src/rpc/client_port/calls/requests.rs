@@ -28,7 +28,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         Ok(())
     }
 
-    /// Tells the service (the layer that executes calls) about a request that could not be read or decoded. The service only records the rejection. Until it has done so, the report counts as an open call, which limits how many reports a client can queue.
+    /// Tells the service (the layer that executes calls) about a request that could not be read or
+    /// decoded. The service only records the rejection. Until it has done so, the report counts as
+    /// an open call, which limits how many reports a client can queue.
     fn report_rejection(&self, call: &OpenCall, bytes: usize, error: Error) {
         let backend = &self.port.backend;
         let head = call.head(&self.remote, bytes, self.now);

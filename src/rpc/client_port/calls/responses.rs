@@ -104,7 +104,9 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             CallOutput::End(Err(error)) => return self.finish(*sending, Err(error.into())),
         };
 
-        // Only large responses have memory reserved when they are produced, so count a small one against the client's memory limit here. If the client leaves too many of them unread, its next calls are rejected.
+        // Only large responses have memory reserved when they are produced, so count a small one
+        // against the client's memory limit here. If the client leaves too many of them unread, its
+        // next calls are rejected.
         let bytes = streaming.response.as_ref().map(EncodeResponse::len_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes <= self.port.limits.small_response_bytes) {
             streaming.buffer_permit.charge(bytes);

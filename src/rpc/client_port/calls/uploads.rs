@@ -21,7 +21,9 @@ use crate::service::{BudgetPermit, CallShape, Error, OverloadCause};
 const TOO_MANY_WAITING_REQUESTS: Error = Error::Overloaded(OverloadCause::WaitingRequests);
 
 impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
-    /// Returns statistics about the requests whose bodies are still arriving, from which HTTP/2 flow control sizes its windows. Also updates the total of such requests on all connections of this thread.
+    /// Returns statistics about the requests whose bodies are still arriving, from which HTTP/2
+    /// flow control sizes its windows. Also updates the total of such requests on all connections
+    /// of this thread.
     pub(in crate::rpc::client_port) fn upload_stats(&mut self) -> UploadStats {
         self.report_incomplete_requests(self.receiving.len());
         let mut uploads = UploadStats {
@@ -41,7 +43,8 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         uploads
     }
 
-    /// Records that this connection has `requests` incomplete requests, by adjusting the total for all connections of this thread. Flow control uses that total to detect a burst.
+    /// Records that this connection has `requests` incomplete requests, by adjusting the total for
+    /// all connections of this thread. Flow control uses that total to detect a burst.
     pub(super) fn report_incomplete_requests(&mut self, requests: usize) {
         let old_requests = std::mem::replace(&mut self.reported_request_count, requests);
         self.port.incomplete_requests.update(|all| all - old_requests + requests);
@@ -54,9 +57,12 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         request_bytes.is_contended() && buffer_bytes.used() > buffer_bytes.capacity() / 8
     }
 
-    /// Returns true if the connection should stop reading its socket, so that new requests stay in the client.
+    /// Returns true if the connection should stop reading its socket, so that new requests stay in
+    /// the client.
     ///
-    /// That is the case if this thread is short of memory for requests, and all large requests of this connection wait for memory. Also, no open call may need frames from the client in order to finish, because it could then never release its own memory.
+    /// That is the case if this thread is short of memory for requests, and all large requests of
+    /// this connection wait for memory. Also, no open call may need frames from the client in order
+    /// to finish, because it could then never release its own memory.
     pub(in crate::rpc::client_port) fn should_pause_reads(&self) -> bool {
         let admissions = || {
             self.receiving.values().filter_map(|receiving| receiving.body.admission_permit.as_ref())
@@ -70,11 +76,16 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
                 .all(|sending| sending.call.options.method.row().shape == CallShape::Watch)
     }
 
-    /// Ends the wait of all partly received requests that wait for memory. Call it when their unsent bytes have filled the buffer of a proxy, and so block the connection's other calls.
+    /// Ends the wait of all partly received requests that wait for memory. Call it when their
+    /// unsent bytes have filled the buffer of a proxy, and so block the connection's other calls.
     ///
-    /// The requests are accepted oldest first, beyond the usual limit, with up to half of the server's free memory. Those that do not fit are rejected. The proxy can then forward or discard what it has buffered.
+    /// The requests are accepted oldest first, beyond the usual limit, with up to half of the
+    /// server's free memory. Those that do not fit are rejected. The proxy can then forward or
+    /// discard what it has buffered.
     pub(in crate::rpc::client_port) fn admit_or_reject_waiting(&mut self) {
-        // `borrowed_bytes` is the size of the requests that this method has already accepted. Their bytes may not have arrived yet, and then do not show in the process's resident memory, so subtract them explicitly.
+        // `borrowed_bytes` is the size of the requests that this method has already accepted. Their
+        // bytes may not have arrived yet, and then do not show in the process's resident memory, so
+        // subtract them explicitly.
         let borrowed_bytes = self.port.config.totals.borrowed_bytes.load(Ordering::Relaxed);
         let free_bytes = self.port.limits.memory_bytes.saturating_sub(resident_bytes());
         let mut borrowable_bytes = (free_bytes / 2).saturating_sub(borrowed_bytes);

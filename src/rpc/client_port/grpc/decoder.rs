@@ -118,7 +118,9 @@ impl GrpcDecoder {
         Ok(Some(message.into_boxed_slice().into()))
     }
 
-    /// Returns the size of the next message including its 5-byte prefix. Returns `usize::MAX` if the prefix has not arrived yet, so that no number of buffered bytes counts as a complete message.
+    /// Returns the size of the next message including its 5-byte prefix. Returns `usize::MAX` if
+    /// the prefix has not arrived yet, so that no number of buffered bytes counts as a complete
+    /// message.
     fn framed_bytes(&self) -> usize {
         self.next_prefix.map_or(usize::MAX, |next| PREFIX_BYTES + next.bytes)
     }

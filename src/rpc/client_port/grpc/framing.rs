@@ -53,7 +53,8 @@ impl From<FramingError> for service::Error {
 /// Collects the bytes of a body and splits them into messages.
 #[derive(Debug, Default)]
 pub(in crate::rpc::client_port) struct MessageAssembler {
-    /// The unread part of the latest DATA frame, from which messages are sliced without a copy. It is empty whenever `partial` has bytes, because new frames are then appended there.
+    /// The unread part of the latest DATA frame, from which messages are sliced without a copy. It
+    /// is empty whenever `partial` has bytes, because new frames are then appended there.
     frame: Bytes,
     /// The unread bytes, copied into one buffer because a message spans several DATA frames.
     partial: BytesMut,

@@ -61,7 +61,8 @@ struct SocketState {
     is_read_pending: Cell<bool>,
     /// True if hyper's last write returned `Pending`, because the client is not reading.
     is_write_blocked: Cell<bool>,
-    /// True if hyper has written to the socket since the last periodic check for slow clients. A client that reads slowly is then not taken for one that has stopped reading.
+    /// True if hyper has written to the socket since the last periodic check for slow clients. A
+    /// client that reads slowly is then not taken for one that has stopped reading.
     has_written: Cell<bool>,
     /// True if a response was aborted. HTTP/1 can signal that only by closing the connection.
     is_aborted: Cell<bool>,
@@ -111,7 +112,8 @@ impl HttpTransport for Http1Transport {
 
         let polled = Pin::new(&mut self.hyper).poll(cx);
         if polled.is_ready() {
-            // The connection is closing, but hyper may have just written the last response. Poll the calls once more, so that this one is recorded as a success and not as cancelled.
+            // The connection is closing, but hyper may have just written the last response. Poll
+            // the calls once more, so that this one is recorded as a success and not as cancelled.
             calls.poll_sending();
         } else if let Some((request, queue)) = self.state.request.take().map(|boxed| *boxed) {
             self.is_established = true;

@@ -33,7 +33,9 @@ const FIRST_DYNAMIC: usize = 62;
 const HUFFMAN_AUTHORITY: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 const HUFFMAN_PATH: &[u8] = b"\xb9\x58\xd3\x3f";
 
-/// The path that replaces a `/kv/KEY` path with a `#` in it, which `h2` would truncate to a different key. Its empty query makes the request fail, with a message that also explains `#`. It is no longer than any path that it replaces, so no HPACK table entry grows.
+/// The path that replaces a `/kv/KEY` path with a `#` in it, which `h2` would truncate to a
+/// different key. Its empty query makes the request fail, with a message that also explains `#`. It
+/// is no longer than any path that it replaces, so no HPACK table entry grows.
 const REJECTED_PATH: &[u8] = b"/kv/?";
 
 /// The number of Huffman codes of each length in bits (RFC 7541, appendix B). The code is
@@ -46,9 +48,12 @@ const CODES_BY_LENGTH: [u32; 31] = [
 const NUMBER_SIGN_CODE: u32 = 0xffa;
 const NUMBER_SIGN_BITS: usize = 12;
 
-/// Removes `:authority` from HPACK header blocks, and replaces a `/kv/` path that contains a `#`, because `h2` mishandles both. To recognise them when they are sent by index, it tracks which entries of the client's dynamic table are an `:authority` or a `:path`.
+/// Removes `:authority` from HPACK header blocks, and replaces a `/kv/` path that contains a `#`,
+/// because `h2` mishandles both. To recognise them when they are sent by index, it tracks which
+/// entries of the client's dynamic table are an `:authority` or a `:path`.
 ///
-/// Both struct fields are bit sets in which bit 0 is the newest entry. The table has 4,096 bytes and an entry takes at least 32, so 128 bits cover all entries.
+/// Both struct fields are bit sets in which bit 0 is the newest entry. The table has 4,096 bytes
+/// and an entry takes at least 32, so 128 bits cover all entries.
 #[derive(Debug, Default)]
 pub(super) struct FieldFilter {
     authorities: u128,
@@ -70,7 +75,8 @@ enum HpackString<'a> {
 }
 
 impl FieldFilter {
-    /// Copies the header block `block` to `out`, without `:authority`, and with an invalid path in place of a `/kv/` path that contains a `#`. Returns `None` if the block is not valid HPACK.
+    /// Copies the header block `block` to `out`, without `:authority`, and with an invalid path in
+    /// place of a `/kv/` path that contains a `#`. Returns `None` if the block is not valid HPACK.
     pub(super) fn rewrite(&mut self, mut block: &[u8], out: &mut Vec<u8>) -> Option<()> {
         while let Some(&first) = block.first() {
             match first {
@@ -99,7 +105,9 @@ impl FieldFilter {
         Some(())
     }
 
-    /// Consumes the HPACK literal field at the start of `block`, and returns its name. Copies the field to `out`, but omits `:authority` and replaces a `/kv/` path that contains a `#`. `mask` selects the bits of the first byte that hold the index of the name.
+    /// Consumes the HPACK literal field at the start of `block`, and returns its name. Copies the
+    /// field to `out`, but omits `:authority` and replaces a `/kv/` path that contains a `#`.
+    /// `mask` selects the bits of the first byte that hold the index of the name.
     fn rewrite_literal(&self, block: &mut &[u8], mask: u8, out: &mut Vec<u8>) -> Option<FieldName> {
         let first = block[0];
         let (mut name, index) = self.look_up(take_integer(block, mask)?)?;
@@ -126,7 +134,9 @@ impl FieldFilter {
         Some(name)
     }
 
-    /// Returns the name of the entry at `index` in the client's HPACK tables, and the index of the same entry in the tables of `h2`. The indexes can differ, because `:authority` fields are removed before `h2` sees them.
+    /// Returns the name of the entry at `index` in the client's HPACK tables, and the index of the
+    /// same entry in the tables of `h2`. The indexes can differ, because `:authority` fields are
+    /// removed before `h2` sees them.
     fn look_up(&self, index: usize) -> Option<(FieldName, usize)> {
         let age = match index {
             AUTHORITY => return Some((FieldName::Authority, index)),
@@ -144,7 +154,8 @@ impl FieldFilter {
             FieldName::Other
         };
 
-        // `:authority` fields are removed before `h2` sees them, so its dynamic table lacks them. Each one that the client added after this entry lowers the entry's index in `h2` by one.
+        // `:authority` fields are removed before `h2` sees them, so its dynamic table lacks them.
+        // Each one that the client added after this entry lowers the entry's index in `h2` by one.
         let removed_since = (self.authorities & (entry - 1)).count_ones();
         Some((name, index - removed_since as usize))
     }

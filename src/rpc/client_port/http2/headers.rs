@@ -30,13 +30,16 @@ const MAX_BLOCK_BYTES: usize = 4 * ClientLimits::MAX_HEAD_BYTES;
 /// no allocation.
 const RETAINED_CAPACITY_BYTES: usize = 2 << 10;
 
-/// Edits a client's HTTP/2 frames before the `h2` crate reads them, to avoid errors that `h2` would raise for real clients. It rewrites header blocks, for example to remove `:authority`, and drops DATA on streams that the client has reset.
+/// Edits a client's HTTP/2 frames before the `h2` crate reads them, to avoid errors that `h2` would
+/// raise for real clients. It rewrites header blocks, for example to remove `:authority`, and drops
+/// DATA on streams that the client has reset.
 #[derive(Debug)]
 pub(super) struct HeaderFilter {
     frames: FrameParser,
     /// The header of the frame that is being received.
     frame: FrameHead,
-    /// True if the current frame is DATA on a stream that the client has reset. Its payload is discarded, because `h2` could treat it as an error of the whole connection.
+    /// True if the current frame is DATA on a stream that the client has reset. Its payload is
+    /// discarded, because `h2` could treat it as an error of the whole connection.
     is_dropping: bool,
     pub(super) resets: RecentResets,
     /// The header of the HEADERS frame that began the current header block. `None` outside a block.
@@ -129,7 +132,9 @@ impl HeaderFilter {
         }
     }
 
-    /// Decides from a frame's header what to do with the frame. HEADERS and CONTINUATION are collected, so that their block can be rewritten as a whole. DATA on a stream that the client has reset is dropped. Any other frame is passed on to `h2`.
+    /// Decides from a frame's header what to do with the frame. HEADERS and CONTINUATION are
+    /// collected, so that their block can be rewritten as a whole. DATA on a stream that the client
+    /// has reset is dropped. Any other frame is passed on to `h2`.
     fn begin_frame(&mut self, head: FrameHead, updates: &mut WindowUpdates) {
         self.frame = head;
         self.is_dropping = false;
@@ -137,7 +142,8 @@ impl HeaderFilter {
             self.resets.add(head.stream);
         }
 
-        // A frame above the maximum size need not be rewritten or dropped. Pass it on unchanged: `h2` closes the connection as soon as it reads the frame's header.
+        // A frame above the maximum size need not be rewritten or dropped. Pass it on unchanged:
+        // `h2` closes the connection as soon as it reads the frame's header.
         let fits = head.len <= MAX_PAYLOAD_BYTES;
         match self.block_head {
             None if head.kind == HEADERS && fits => self.block_head = Some(head),

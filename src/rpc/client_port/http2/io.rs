@@ -29,7 +29,8 @@ use super::headers::HeaderFilter;
 use super::messages::FrameSplitter;
 use crate::rpc::stream::{MaybeTlsStream, TLS_HANDSHAKE};
 
-/// The maximum size of one read from the socket. A connection also yields after reading this many bytes in one poll of its task, so that it cannot starve other connections.
+/// The maximum size of one read from the socket. A connection also yields after reading this many
+/// bytes in one poll of its task, so that it cannot starve other connections.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 /// The initial size of the read buffer. It grows to [`READ_AHEAD_BYTES`] once a read fills it.
 const FIRST_READ_BYTES: usize = 4 << 10;
@@ -49,7 +50,9 @@ const MAX_SEND_BUFFER_BYTES: usize = 256 << 10;
 /// cancel the debt of a PING flood.
 const FRAME_COST_BYTES: usize = 32;
 const FRAMES_PER_CALL: usize = 4;
-/// The limit on control frames such as PING, each of which counts as [`FRAME_COST_BYTES`]. A client that exceeds it is disconnected for flooding. That takes about 8,000 frames between two of the connection's periodic checks, beyond those that its calls justify.
+/// The limit on control frames such as PING, each of which counts as [`FRAME_COST_BYTES`]. A client
+/// that exceeds it is disconnected for flooding. That takes about 8,000 frames between two of the
+/// connection's periodic checks, beyond those that its calls justify.
 const MAX_CONTROL_DEBT_BYTES: usize = 256 << 10;
 /// The maximum number of SETTINGS frames between two periodic checks of the connection. They have a
 /// lower limit than other control frames, because `h2` visits all open streams for each.
@@ -65,13 +68,19 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     header_filter: HeaderFilter,
     pub(super) splitter: Rc<RefCell<FrameSplitter>>,
     send_buffer: BytesMut,
-    /// The number of bytes read from the socket in the current poll of the connection's task. After [`READ_AHEAD_BYTES`], reading waits for the next poll, so that one client cannot monopolize the thread.
+    /// The number of bytes read from the socket in the current poll of the connection's task. After
+    /// [`READ_AHEAD_BYTES`], reading waits for the next poll, so that one client cannot monopolize
+    /// the thread.
     slice_read_bytes: usize,
-    /// True if a read was skipped although the socket may have data, for example to let other connections run. No I/O event will wake the task for that data, so the connection must wake itself.
+    /// True if a read was skipped although the socket may have data, for example to let other
+    /// connections run. No I/O event will wake the task for that data, so the connection must wake
+    /// itself.
     needs_repoll: bool,
-    /// True while the socket is not read because the server is short of memory for requests. New requests then stay in the client.
+    /// True while the socket is not read because the server is short of memory for requests. New
+    /// requests then stay in the client.
     is_paused: bool,
-    /// True while this thread is short of memory for requests, so that the socket is read with smaller buffers. See [`CorkedSocket::set_overloaded`].
+    /// True while this thread is short of memory for requests, so that the socket is read with
+    /// smaller buffers. See [`CorkedSocket::set_overloaded`].
     is_overloaded: bool,
     /// The number of bytes read while the send buffer was full, since the client last read
     /// anything. Each received frame may make `h2` queue a response, so reading pauses after
@@ -81,18 +90,24 @@ pub(in crate::rpc::client_port) struct CorkedSocket {
     /// True if a RST_STREAM has arrived since the last [`CorkedSocket::take_reset`], which means
     /// that the client cancelled a call.
     has_reset: bool,
-    /// The score by which a flood of control frames, such as PING, is detected. Each such frame adds [`FRAME_COST_BYTES`], while new calls and bytes sent to the client lower it. The connection is closed if it gets too high, and each periodic check resets it.
+    /// The score by which a flood of control frames, such as PING, is detected. Each such frame
+    /// adds [`FRAME_COST_BYTES`], while new calls and bytes sent to the client lower it. The
+    /// connection is closed if it gets too high, and each periodic check resets it.
     control_debt_bytes: usize,
-    /// The number of RST_STREAM frames that the client may still send without counting towards a flood, since cancelling a call is legitimate. Each stream that the client opens adds one, up to `max_streams`. Periodic checks do not reset it.
+    /// The number of RST_STREAM frames that the client may still send without counting towards a
+    /// flood, since cancelling a call is legitimate. Each stream that the client opens adds one, up
+    /// to `max_streams`. Periodic checks do not reset it.
     free_reset_count: u32,
     max_streams: u32,
     /// The number of SETTINGS frames received since the last tick.
     settings_count: usize,
-    /// Records whether the client has sent or read anything since the last periodic check, to detect dead clients and those that do not read.
+    /// Records whether the client has sent or read anything since the last periodic check, to
+    /// detect dead clients and those that do not read.
     activity: SocketActivity,
 }
 
-/// Says whether a client has sent or read any bytes between two periodic checks of its connection. The keepalive and the timeout for unread responses use it.
+/// Says whether a client has sent or read any bytes between two periodic checks of its connection.
+/// The keepalive and the timeout for unread responses use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SocketActivity {
     /// True if bytes arrived from the client.
@@ -147,13 +162,15 @@ impl CorkedSocket {
         MAX_SEND_BUFFER_BYTES.saturating_sub(self.send_buffer.len())
     }
 
-    /// Resets the count of bytes read. Call it at the start of each poll of the connection's task, because one poll may read only a limited amount.
+    /// Resets the count of bytes read. Call it at the start of each poll of the connection's task,
+    /// because one poll may read only a limited amount.
     pub(super) fn begin_time_slice(&mut self) {
         self.slice_read_bytes = 0;
         self.needs_repoll = false;
     }
 
-    /// Returns true if a read was skipped although the socket may have data. The caller must then wake its own task, because no I/O event will.
+    /// Returns true if a read was skipped although the socket may have data. The caller must then
+    /// wake its own task, because no I/O event will.
     pub(super) fn needs_repoll(&self) -> bool {
         self.needs_repoll
     }
@@ -164,14 +181,20 @@ impl CorkedSocket {
         self.is_paused = is_paused;
     }
 
-    /// Sets whether this thread is short of memory for requests, in which case the socket is read with smaller buffers.
+    /// Sets whether this thread is short of memory for requests, in which case the socket is read
+    /// with smaller buffers.
     ///
-    /// A new connection may send 64 KiB before flow control can slow it down, and thousands of connections may do so at once. So under overload, those first bytes are read in small steps, which lets the connection stop reading early. Also, no connection keeps its large read buffer between two polls of its task.
+    /// A new connection may send 64 KiB before flow control can slow it down, and thousands of
+    /// connections may do so at once. So under overload, those first bytes are read in small steps,
+    /// which lets the connection stop reading early. Also, no connection keeps its large read
+    /// buffer between two polls of its task.
     pub(super) fn set_overloaded(&mut self, is_overloaded: bool) {
         self.is_overloaded = is_overloaded;
     }
 
-    /// Frees the large read buffer if it is empty and this thread is short of memory for requests. Call it at the end of each poll of the connection's task, so that thousands of waiting connections do not each keep one.
+    /// Frees the large read buffer if it is empty and this thread is short of memory for requests.
+    /// Call it at the end of each poll of the connection's task, so that thousands of waiting
+    /// connections do not each keep one.
     pub(super) fn end_time_slice(&mut self) {
         if self.is_overloaded && self.unread.is_empty() && self.read_ahead.len() > FIRST_READ_BYTES
         {
@@ -182,7 +205,8 @@ impl CorkedSocket {
 
     /// Returns true if the client has cancelled a call since this method last returned true.
     pub(super) fn take_reset(&mut self) -> bool {
-        // Report the RST_STREAM only after `h2` has read all buffered bytes. The caller asks `h2` which streams were reset, and would otherwise miss this one.
+        // Report the RST_STREAM only after `h2` has read all buffered bytes. The caller asks `h2`
+        // which streams were reset, and would otherwise miss this one.
         self.unread.is_empty() && std::mem::take(&mut self.has_reset)
     }
 
@@ -206,7 +230,10 @@ impl CorkedSocket {
         self.stream.poll_flush(cx)
     }
 
-    /// Returns whether the client has sent or read anything since this method last ran, and resets the counters that detect floods of control frames. Call it every `tick_ms`. If nothing has arrived and nothing is buffered, also frees the buffers, so that an idle connection needs almost no memory.
+    /// Returns whether the client has sent or read anything since this method last ran, and resets
+    /// the counters that detect floods of control frames. Call it every `tick_ms`. If nothing has
+    /// arrived and nothing is buffered, also frees the buffers, so that an idle connection needs
+    /// almost no memory.
     pub(super) fn tick(&mut self) -> SocketActivity {
         self.control_debt_bytes = 0;
         self.settings_count = 0;
@@ -223,7 +250,10 @@ impl CorkedSocket {
             self.header_filter.shrink();
         }
 
-        // `splitter` keeps the lengths of each stream's unwritten gRPC messages, which leak if the stream is reset. Drop those of ended streams once `h2` cannot still be holding their data: it holds data back only while the send buffer is not empty, and for at most `max_streams` streams.
+        // `splitter` keeps the lengths of each stream's unwritten gRPC messages, which leak if the
+        // stream is reset. Drop those of ended streams once `h2` cannot still be holding their
+        // data: it holds data back only while the send buffer is not empty, and for at most
+        // `max_streams` streams.
         let mut splitter = self.splitter.borrow_mut();
         let drops_ended =
             self.send_buffer.is_empty() || splitter.stream_count() > self.max_streams as usize;
@@ -241,7 +271,9 @@ impl CorkedSocket {
         !self.stream.is_encrypted() && self.read_ahead.first() == Some(&TLS_HANDSHAKE)
     }
 
-    /// Refills the read buffer from the socket. Returns `Pending` without reading if the server is short of memory for requests, if the client keeps sending without reading its responses, or if this poll of the task has read its share.
+    /// Refills the read buffer from the socket. Returns `Pending` without reading if the server is
+    /// short of memory for requests, if the client keeps sending without reading its responses, or
+    /// if this poll of the task has read its share.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_paused || self.read_while_full_bytes >= READ_AHEAD_BYTES {
             return Poll::Pending;
@@ -270,7 +302,9 @@ impl CorkedSocket {
 
         self.inspect_frames(read);
         if self.is_flooded() {
-            // The client is flooding the server with control frames such as PING. Do not pass them to `h2`, which would spend time on them. The connection is closed at the end of this poll of its task.
+            // The client is flooding the server with control frames such as PING. Do not pass them
+            // to `h2`, which would spend time on them. The connection is closed at the end of this
+            // poll of its task.
             return Poll::Pending;
         }
 
@@ -328,7 +362,9 @@ impl AsyncRead for CorkedIo {
                 return Poll::Ready(Ok(()));
             }
 
-            // `header_filter` has produced no bytes, for example because it is still collecting a header block. `h2` would take an empty read for the end of the connection, so read more from the socket first.
+            // `header_filter` has produced no bytes, for example because it is still collecting a
+            // header block. `h2` would take an empty read for the end of the connection, so read
+            // more from the socket first.
             ready!(socket.poll_fill(cx))?;
             if socket.unread.is_empty() {
                 return Poll::Ready(Ok(()));
@@ -353,7 +389,9 @@ impl AsyncWrite for CorkedIo {
         Poll::Ready(Ok(taken))
     }
 
-    /// Does nothing, because `h2` flushes on every poll, which would cost a system call per response. The connection instead sends all buffered bytes at once, at the end of each poll of its task.
+    /// Does nothing, because `h2` flushes on every poll, which would cost a system call per
+    /// response. The connection instead sends all buffered bytes at once, at the end of each poll
+    /// of its task.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

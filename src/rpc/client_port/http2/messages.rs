@@ -32,34 +32,45 @@ use crate::rpc::client_port::grpc::framing::framed_bytes;
 #[derive(Default)]
 pub(super) struct FrameSplitter {
     frames: FrameParser,
-    /// The header of the DATA frame that `h2` is currently writing, if that is being split into one frame per gRPC message. Its length counts only the bytes that are not yet assigned to one of those frames.
+    /// The header of the DATA frame that `h2` is currently writing, if that is being split into one
+    /// frame per gRPC message. Its length counts only the bytes that are not yet assigned to one of
+    /// those frames.
     splitting: Option<FrameHead>,
-    /// The number of payload bytes that the last frame in the send buffer still lacks. Its header is already written, so these bytes must come next.
+    /// The number of payload bytes that the last frame in the send buffer still lacks. Its header
+    /// is already written, so these bytes must come next.
     missing_bytes: usize,
     backlogs: HashMap<u32, StreamBacklog, RandomState>,
-    /// Replaces the stream-level WINDOW_UPDATE frames of `h2` by the server's own. It is kept here so that the frames that `h2` writes are parsed only once, both for that purpose and for splitting DATA frames.
+    /// Replaces the stream-level WINDOW_UPDATE frames of `h2` by the server's own. It is kept here
+    /// so that the frames that `h2` writes are parsed only once, both for that purpose and for
+    /// splitting DATA frames.
     pub(super) window_updates: WindowUpdates,
 }
 
-/// The boundaries of the gRPC messages that one stream has passed to `h2`, but that `h2` has not written yet. The DATA frames of `h2` are split at these boundaries, so that each message gets its own frame.
+/// The boundaries of the gRPC messages that one stream has passed to `h2`, but that `h2` has not
+/// written yet. The DATA frames of `h2` are split at these boundaries, so that each message gets
+/// its own frame.
 #[derive(Default)]
 struct StreamBacklog {
     /// The payload length of each frame into which the data is to be split, in order.
     lengths: VecDeque<usize>,
-    /// Wakes the stream's `MessageSender` once `h2` has written all of the stream's data, that is, when `lengths` becomes empty.
+    /// Wakes the stream's `MessageSender` once `h2` has written all of the stream's data, that is,
+    /// when `lengths` becomes empty.
     sender_waker: Option<Waker>,
     /// True once the stream's [`MessageSender`] has been dropped.
     has_ended: bool,
 }
 
-/// Passes the gRPC messages of one response to `h2` in batches, and records their lengths. The [`FrameSplitter`] then gives each message its own DATA frame, as etcd does and as Erlang's `eetcd` requires.
+/// Passes the gRPC messages of one response to `h2` in batches, and records their lengths. The
+/// [`FrameSplitter`] then gives each message its own DATA frame, as etcd does and as Erlang's
+/// `eetcd` requires.
 pub(super) struct MessageSender {
     splitter: Rc<RefCell<FrameSplitter>>,
     stream: u32,
     /// The number of bytes of the current message that are still to come. Zero between two
     /// messages.
     remaining_bytes: usize,
-    /// Collects a message that the encoder produces in several chunks, so that it can still be sent in a single DATA frame. `h2` has already reserved flow-control window for the whole message.
+    /// Collects a message that the encoder produces in several chunks, so that it can still be sent
+    /// in a single DATA frame. `h2` has already reserved flow-control window for the whole message.
     gathered: BytesMut,
 }
 
@@ -72,7 +83,9 @@ impl FrameSplitter {
                 continue;
             }
             match (part, self.splitting) {
-                // Split a DATA frame into one frame per gRPC message only if it has no flags, so that no flag has to move to another frame. That misses nothing: a gRPC response ends with trailers, so its DATA frames never have END_STREAM.
+                // Split a DATA frame into one frame per gRPC message only if it has no flags, so
+                // that no flag has to move to another frame. That misses nothing: a gRPC response
+                // ends with trailers, so its DATA frames never have END_STREAM.
                 (FramePart::Head(head @ FrameHead { kind: DATA, flags: 0, .. }), _)
                     if self.backlogs.contains_key(&head.stream) =>
                 {
@@ -98,7 +111,9 @@ impl FrameSplitter {
         }
     }
 
-    /// Frees unused memory. If `drops_ended` is true, also forgets the lengths of the unwritten messages of streams that have ended. They could otherwise stay forever, because `h2` never writes the data of a stream that was reset.
+    /// Frees unused memory. If `drops_ended` is true, also forgets the lengths of the unwritten
+    /// messages of streams that have ended. They could otherwise stay forever, because `h2` never
+    /// writes the data of a stream that was reset.
     pub(super) fn shrink(&mut self, drops_ended: bool) {
         self.backlogs.retain(|_, backlog| {
             backlog.lengths.shrink_to_fit();
@@ -111,9 +126,13 @@ impl FrameSplitter {
         self.backlogs.len()
     }
 
-    /// Appends `payload`, the next bytes of a DATA frame that `h2` is writing, to the send buffer. Inserts a new frame header at each gRPC message boundary, because some clients decode only one message per frame.
+    /// Appends `payload`, the next bytes of a DATA frame that `h2` is writing, to the send buffer.
+    /// Inserts a new frame header at each gRPC message boundary, because some clients decode only
+    /// one message per frame.
     fn split(&mut self, mut frame: FrameHead, mut payload: &[u8], send_buffer: &mut BytesMut) {
-        // If the stream has ended, `shrink` may have dropped its message lengths in the middle of this frame. Use an empty list then, so that the rest of the payload is written as one frame.
+        // If the stream has ended, `shrink` may have dropped its message lengths in the middle of
+        // this frame. Use an empty list then, so that the rest of the payload is written as one
+        // frame.
         let mut dropped = StreamBacklog::default();
         let backlog = self.backlogs.get_mut(&frame.stream).unwrap_or(&mut dropped);
 
@@ -145,7 +164,8 @@ impl FrameSplitter {
 }
 
 impl StreamBacklog {
-    /// Returns the payload length of the next DATA frame to write: the rest of the next gRPC message, but at most `max_bytes`. Removes that many bytes from the front of `lengths`.
+    /// Returns the payload length of the next DATA frame to write: the rest of the next gRPC
+    /// message, but at most `max_bytes`. Removes that many bytes from the front of `lengths`.
     fn take(&mut self, max_bytes: usize) -> usize {
         let len = self.lengths.pop_front().unwrap_or(max_bytes);
         if len > max_bytes {
@@ -186,7 +206,10 @@ impl MessageSender {
                 return Poll::Ready(self.gather(body, chunk));
             }
 
-            // The message is larger than the stream's send capacity, which both the client's flow-control window and the buffer of `h2` limit. Some clients need each message in one frame, so wait until that buffer is empty. Do not wait for more window, because a client may grant none before the current window is used up.
+            // The message is larger than the stream's send capacity, which both the client's
+            // flow-control window and the buffer of `h2` limit. Some clients need each message in
+            // one frame, so wait until that buffer is empty. Do not wait for more window, because a
+            // client may grant none before the current window is used up.
             if message_bytes <= MAX_PAYLOAD_BYTES {
                 ready!(self.poll_written(cx));
             }
@@ -223,7 +246,8 @@ impl MessageSender {
         Ok(body.send_data(chunk.split_to(batch_bytes), false)?)
     }
 
-    /// Copies the next bytes of the current gRPC message from `chunk` to `gathered`. Sends the message only once it is complete, so that it is not spread over several DATA frames.
+    /// Copies the next bytes of the current gRPC message from `chunk` to `gathered`. Sends the
+    /// message only once it is complete, so that it is not spread over several DATA frames.
     fn gather(
         &mut self,
         body: &mut SendStream<Bytes>,
@@ -241,13 +265,15 @@ impl MessageSender {
         self.send_part(body, message)
     }
 
-    /// Passes `part`, which is all or part of one gRPC message, to `h2`. Records its length, so that it is written in a DATA frame that no other message shares.
+    /// Passes `part`, which is all or part of one gRPC message, to `h2`. Records its length, so
+    /// that it is written in a DATA frame that no other message shares.
     fn send_part(&self, body: &mut SendStream<Bytes>, part: Bytes) -> Result<(), AbortReason> {
         self.splitter.borrow_mut().backlog(self.stream).lengths.push_back(part.len());
         Ok(body.send_data(part, false)?)
     }
 
-    /// Waits until `h2` has written all buffered data of this stream, so that only the client's flow-control window limits how much the stream can send next.
+    /// Waits until `h2` has written all buffered data of this stream, so that only the client's
+    /// flow-control window limits how much the stream can send next.
     fn poll_written(&self, cx: &Context<'_>) -> Poll<()> {
         let mut splitter = self.splitter.borrow_mut();
         let backlog = splitter.backlog(self.stream);

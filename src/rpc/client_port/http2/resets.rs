@@ -9,16 +9,20 @@
 //! That time is one tick, the interval of the connection's periodic check, so this module remembers
 //! the stream for at least as long.
 
-/// The ids of the streams that the client has recently reset. Late DATA frames on them are dropped, because `h2` could treat those as an error of the whole connection.
+/// The ids of the streams that the client has recently reset. Late DATA frames on them are dropped,
+/// because `h2` could treat those as an error of the whole connection.
 ///
-/// At least the last `max_streams` ids are kept, since a client cannot have frames in flight for more streams. All are forgotten when no reset arrives between two periodic checks of the connection.
+/// At least the last `max_streams` ids are kept, since a client cannot have frames in flight for
+/// more streams. All are forgotten when no reset arrives between two periodic checks of the
+/// connection.
 #[derive(Debug)]
 pub(super) struct RecentResets {
     /// Two generations of stream ids, each sorted. When `newer` is full, it replaces `older`.
     newer: Vec<u32>,
     older: Vec<u32>,
     max_streams: usize,
-    /// True if the client has sent a RST_STREAM since the connection's last periodic check. If not, the next check forgets all stream ids.
+    /// True if the client has sent a RST_STREAM since the connection's last periodic check. If not,
+    /// the next check forgets all stream ids.
     has_new_reset: bool,
 }
 

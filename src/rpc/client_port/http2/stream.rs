@@ -22,7 +22,9 @@ pub(in crate::rpc::client_port) struct StreamBody {
     pub(super) stream: RecvStream,
     pub(super) window: StreamWindow,
     pub(super) splitter: Rc<RefCell<FrameSplitter>>,
-    /// Keeps the stream open if the request is rejected before its body has arrived, because some HTTP clients would otherwise lose the error response. `None` for gRPC, and for requests without a body.
+    /// Keeps the stream open if the request is rejected before its body has arrived, because some
+    /// HTTP clients would otherwise lose the error response. `None` for gRPC, and for requests
+    /// without a body.
     pub(super) lingering: Option<Rc<LingeringStreams>>,
 }
 
@@ -67,7 +69,9 @@ impl Drop for StreamBody {
             self.splitter.borrow_mut().window_updates.withdraw(self.stream.stream_id().as_u32());
         }
 
-        // The request was rejected before its body had arrived. Java's HTTP client does not read an error response before it has sent its whole body. So delay the stream's reset, and grant enough flow-control window for the client to finish.
+        // The request was rejected before its body had arrived. Java's HTTP client does not read an
+        // error response before it has sent its whole body. So delay the stream's reset, and grant
+        // enough flow-control window for the client to finish.
         if let Some(lingering) = self.lingering.take()
             && self.discard_received()
             && lingering.add(&mut self.stream)
@@ -81,7 +85,10 @@ impl RequestBody for StreamBody {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, AbortReason>>> {
         let Some(data) = ready!(self.stream.poll_data(cx)?) else { return Poll::Ready(None) };
 
-        // Give these bytes back to the connection-level flow-control window at once. Otherwise requests that wait for memory would use it up and block all others, including lease renewals. The stream's own window is not affected: `window_updates.rs` drops the stream-level WINDOW_UPDATE frames of `h2`, and `release` sends them instead.
+        // Give these bytes back to the connection-level flow-control window at once. Otherwise
+        // requests that wait for memory would use it up and block all others, including lease
+        // renewals. The stream's own window is not affected: `window_updates.rs` drops the
+        // stream-level WINDOW_UPDATE frames of `h2`, and `release` sends them instead.
         self.stream.flow_control().release_capacity(data.len())?;
         Poll::Ready(Some(Ok(data)))
     }

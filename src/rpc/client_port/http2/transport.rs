@@ -65,10 +65,15 @@ impl Http2Transport {
             // streams can fill their windows with tiny frames.
             .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
-            // While `h2` remembers a reset stream, late DATA on it can fail the whole connection. `resets.rs` drops such DATA for at least `tick_ms`, so `h2` must forget the stream by then.
+            // While `h2` remembers a reset stream, late DATA on it can fail the whole connection.
+            // `resets.rs` drops such DATA for at least `tick_ms`, so `h2` must forget the stream by
+            // then.
             .reset_stream_duration(Duration::from_millis(tick_ms))
             .max_concurrent_streams(max_streams)
-            // Disable two limits of `h2` on reset streams, which would disconnect a client that cancels many calls. Memory stays bounded without them: each poll reads a limited amount and accepts all streams in it, and reading pauses while responses cannot be sent.
+            // Disable two limits of `h2` on reset streams, which would disconnect a client that
+            // cancels many calls. Memory stays bounded without them: each poll reads a limited
+            // amount and accepts all streams in it, and reading pauses while responses cannot be
+            // sent.
             .max_pending_accept_reset_streams(usize::MAX)
             .max_local_error_reset_streams(None)
             .max_header_list_size(ClientLimits::MAX_HEAD_BYTES as u32)
@@ -106,11 +111,16 @@ impl Http2Transport {
         let _ = self.socket.borrow_mut().poll_send(cx);
     }
 
-    /// Queues a SETTINGS frame that reduces the initial flow-control window of streams, if `windows` asks for that. Smaller windows keep a burst of large requests from filling the server's memory.
+    /// Queues a SETTINGS frame that reduces the initial flow-control window of streams, if
+    /// `windows` asks for that. Smaller windows keep a burst of large requests from filling the
+    /// server's memory.
     ///
-    /// Call this only while a call is open, so that the frame precedes the call's response. nginx closes a connection on which a frame arrives between two calls.
+    /// Call this only while a call is open, so that the frame precedes the call's response. nginx
+    /// closes a connection on which a frame arrives between two calls.
     fn narrow_streams(&mut self, cx: &mut Context<'_>) {
-        // `set_initial_window_size` serves only to make `h2` send a SETTINGS frame; `window_updates.rs` overwrites the size in that frame with the real one. It fails until the client has acknowledged the first SETTINGS, and a later poll then tries again.
+        // `set_initial_window_size` serves only to make `h2` send a SETTINGS frame;
+        // `window_updates.rs` overwrites the size in that frame with the real one. It fails until
+        // the client has acknowledged the first SETTINGS, and a later poll then tries again.
         if self.windows.is_narrowing() && self.h2.set_initial_window_size(H2_WINDOW_BYTES).is_ok() {
             self.windows.narrow();
             let socket = self.socket.borrow();
@@ -121,7 +131,9 @@ impl Http2Transport {
         }
     }
 
-    /// Adjusts the flow-control windows to the requests that are still arriving. Also detects when requests that wait for memory block the others by filling a proxy's buffer, and then accepts or rejects them at once.
+    /// Adjusts the flow-control windows to the requests that are still arriving. Also detects when
+    /// requests that wait for memory block the others by filling a proxy's buffer, and then accepts
+    /// or rejects them at once.
     fn update_flow_control<B: ServiceBackend>(
         &mut self,
         calls: &mut ConnectionCalls<B, StreamResponder>,

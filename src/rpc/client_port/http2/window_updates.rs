@@ -23,9 +23,13 @@ use super::frames::{
     RST_STREAM, SETTINGS, WINDOW_UPDATE,
 };
 
-/// The stream window that `h2` is configured with, but that the client never sees. It exceeds any connection window, so `h2` never enforces it, and the server can give each stream a window of its own size.
+/// The stream window that `h2` is configured with, but that the client never sees. It exceeds any
+/// connection window, so `h2` never enforces it, and the server can give each stream a window of
+/// its own size.
 pub(super) const H2_WINDOW_BYTES: u32 = 1 << 30;
-/// The maximum number of WINDOW_UPDATE and RST_STREAM frames that wait for the client to acknowledge the server's first SETTINGS. Beyond that they are sent anyway, so that a client that never acknowledges cannot grow the queue.
+/// The maximum number of WINDOW_UPDATE and RST_STREAM frames that wait for the client to
+/// acknowledge the server's first SETTINGS. Beyond that they are sent anyway, so that a client that
+/// never acknowledges cannot grow the queue.
 const MAX_HELD_UPDATES: usize = 1024;
 /// The size of one entry of a SETTINGS frame.
 const SETTING_BYTES: usize = 6;
@@ -36,12 +40,15 @@ const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 /// writes.
 #[derive(Default)]
 pub(super) struct WindowUpdates {
-    /// The initial flow-control window of streams to announce to the client. It overwrites the huge placeholder that `h2` puts in its SETTINGS frames.
+    /// The initial flow-control window of streams to announce to the client. It overwrites the huge
+    /// placeholder that `h2` puts in its SETTINGS frames.
     pub(super) initial_window_bytes: u32,
     /// The type, stream id and payload of each frame that waits to be written. The queue stays
     /// short, because reading from the socket pauses while the send buffer is full.
     queued: Vec<(u8, u32, u32)>,
-    /// True once the client has acknowledged the first SETTINGS. Queued WINDOW_UPDATE frames wait for this, because until then `h2` enforces the protocol's default window, and OkHttp would use the update to exceed it.
+    /// True once the client has acknowledged the first SETTINGS. Queued WINDOW_UPDATE frames wait
+    /// for this, because until then `h2` enforces the protocol's default window, and OkHttp would
+    /// use the update to exceed it.
     is_acknowledged: bool,
     /// The stream of the client's current frame, if that is a padded DATA frame whose next byte is
     /// the padding length.
@@ -75,7 +82,9 @@ impl WindowUpdates {
         self.queued.retain(|(kind, queued, _)| (*kind, *queued) != (WINDOW_UPDATE, stream));
     }
 
-    /// Inspects a frame header or payload received from the client. Notes the acknowledgement of SETTINGS, which allows the queued frames to be sent. Also queues a WINDOW_UPDATE for the padding of a DATA frame, which would otherwise shrink the stream's window for good.
+    /// Inspects a frame header or payload received from the client. Notes the acknowledgement of
+    /// SETTINGS, which allows the queued frames to be sent. Also queues a WINDOW_UPDATE for the
+    /// padding of a DATA frame, which would otherwise shrink the stream's window for good.
     #[inline]
     pub(super) fn inspect(&mut self, part: &FramePart<'_>) {
         match *part {
@@ -94,7 +103,10 @@ impl WindowUpdates {
         }
     }
 
-    /// Filters a frame header or payload that `h2` writes, so that the server controls the stream windows itself. Drops stream-level WINDOW_UPDATE frames, and puts the real window size into SETTINGS. Returns true if it has handled `part`, and false if the caller must append it to the send buffer unchanged.
+    /// Filters a frame header or payload that `h2` writes, so that the server controls the stream
+    /// windows itself. Drops stream-level WINDOW_UPDATE frames, and puts the real window size into
+    /// SETTINGS. Returns true if it has handled `part`, and false if the caller must append it to
+    /// the send buffer unchanged.
     #[inline]
     pub(super) fn intercept(&mut self, part: &FramePart<'_>, send_buffer: &mut BytesMut) -> bool {
         if let FramePart::Head(head) = *part {
@@ -112,7 +124,9 @@ impl WindowUpdates {
         }
     }
 
-    /// Appends the queued WINDOW_UPDATE and RST_STREAM frames to the send buffer, which must end at a frame boundary. They stay queued while `h2` is within a header block, and normally also until the client has acknowledged the first SETTINGS.
+    /// Appends the queued WINDOW_UPDATE and RST_STREAM frames to the send buffer, which must end at
+    /// a frame boundary. They stay queued while `h2` is within a header block, and normally also
+    /// until the client has acknowledged the first SETTINGS.
     #[inline]
     pub(super) fn write(&mut self, send_buffer: &mut BytesMut) {
         if self.queued.is_empty() {

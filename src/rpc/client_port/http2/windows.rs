@@ -50,16 +50,25 @@ pub(super) const MAX_GRANT_BYTES: u32 = 1 << 30;
 /// default stream window. That many windows fit the smallest buffer budget, and httpx opens no more
 /// streams than that per connection.
 const MAX_WIDE_REQUESTS: usize = 100;
-/// The time for which a large request may receive no bytes, although its memory is reserved, before the [`StallDetector`] sends a ping. The ping tests whether the client is only slow or paused, or a proxy is blocked.
+/// The time for which a large request may receive no bytes, although its memory is reserved, before
+/// the [`StallDetector`] sends a ping. The ping tests whether the client is only slow or paused, or
+/// a proxy is blocked.
 const PING_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of consecutive pings that must be acknowledged, with no request bytes arriving, before the server concludes that a proxy's buffer is blocked. One is not enough, because a client that resumes after a pause acknowledges the ping before it sends its data.
+/// The number of consecutive pings that must be acknowledged, with no request bytes arriving,
+/// before the server concludes that a proxy's buffer is blocked. One is not enough, because a
+/// client that resumes after a pause acknowledges the ping before it sends its data.
 const STALL_PINGS: u8 = 2;
-/// The number of periodic checks of the connection for which large requests may not wait for memory, after their waiting has blocked a proxy. The first check may come immediately, so two guarantee at least one full interval.
+/// The number of periodic checks of the connection for which large requests may not wait for
+/// memory, after their waiting has blocked a proxy. The first check may come immediately, so two
+/// guarantee at least one full interval.
 const STALL_MEMORY_TICKS: u8 = 2;
 
-/// Tracks how much flow-control window one request stream has been granted, and decides when to send its next WINDOW_UPDATE. `h2` cannot do this, because it uses one window size for all streams.
+/// Tracks how much flow-control window one request stream has been granted, and decides when to
+/// send its next WINDOW_UPDATE. `h2` cannot do this, because it uses one window size for all
+/// streams.
 pub(super) struct StreamWindow {
-    /// The smallest increment for which a WINDOW_UPDATE is sent, which avoids many tiny frames. It is half of the configured stream window.
+    /// The smallest increment for which a WINDOW_UPDATE is sent, which avoids many tiny frames. It
+    /// is half of the configured stream window.
     min_grant_bytes: u64,
     /// The total bytes of the request body that the server has consumed.
     released_bytes: u64,
@@ -67,18 +76,23 @@ pub(super) struct StreamWindow {
     granted_bytes: u64,
 }
 
-/// Chooses the HTTP/2 flow-control windows of one connection, so that many large requests at once (a burst) stay in the client and not in the server's memory. Streams start with HTTP/2's default window ("wide"), which may be reduced once to the smaller configured size ("narrow").
+/// Chooses the HTTP/2 flow-control windows of one connection, so that many large requests at once
+/// (a burst) stay in the client and not in the server's memory. Streams start with HTTP/2's default
+/// window ("wide"), which may be reduced once to the smaller configured size ("narrow").
 ///
 /// ```text
 ///   Wide ── a gRPC call, or a burst ──> Narrowing ── SETTINGS are queued ──> Narrow
 /// ```
 ///
-/// A burst would fill the default windows of all streams before the server could react. So the connection-level window grows to its maximum only after the stream windows are reduced.
+/// A burst would fill the default windows of all streams before the server could react. So the
+/// connection-level window grows to its maximum only after the stream windows are reduced.
 pub(super) struct ConnectionWindows {
     mode: WindowMode,
-    /// The configured initial flow-control window of streams, which replaces HTTP/2's default to limit the memory of waiting requests. See [`ClientLimits::stream_window_bytes`].
+    /// The configured initial flow-control window of streams, which replaces HTTP/2's default to
+    /// limit the memory of waiting requests. See [`ClientLimits::stream_window_bytes`].
     narrow_bytes: u32,
-    /// The largest connection-level flow-control window. It applies in full only once streams use their configured window. See [`ClientLimits::connection_window_bytes`].
+    /// The largest connection-level flow-control window. It applies in full only once streams use
+    /// their configured window. See [`ClientLimits::connection_window_bytes`].
     max_connection_bytes: u32,
     connection_bytes: u32,
 }
@@ -87,28 +101,45 @@ pub(super) struct ConnectionWindows {
 enum WindowMode {
     /// New streams get HTTP/2's default flow-control window of 65,535 bytes.
     Wide,
-    /// The server has decided to reduce the flow-control window of streams to save memory, but has not queued the SETTINGS frame that announces it yet.
+    /// The server has decided to reduce the flow-control window of streams to save memory, but has
+    /// not queued the SETTINGS frame that announces it yet.
     Narrowing,
-    /// New streams get the flow-control window `ClientLimits::stream_window_bytes`. This state is final.
+    /// New streams get the flow-control window `ClientLimits::stream_window_bytes`. This state is
+    /// final.
     Narrow,
 }
 
-/// Detects a deadlock behind a proxy, called a stall: large requests that wait for memory block the requests that hold it.
+/// Detects a deadlock behind a proxy, called a stall: large requests that wait for memory block the
+/// requests that hold it.
 ///
-/// The server grants no flow-control window to a request that waits for memory, so the proxy buffers its bytes. They fill the proxy's own connection window towards its client. The client then cannot finish the requests that hold memory, or send a lease renewal.
+/// The server grants no flow-control window to a request that waits for memory, so the proxy
+/// buffers its bytes. They fill the proxy's own connection window towards its client. The client
+/// then cannot finish the requests that hold memory, or send a lease renewal.
 ///
-/// A paused client and a slow link also deliver no bytes of those requests. Pings distinguish the cases: a paused client does not acknowledge them, and a slow link delivers bytes of other requests before each acknowledgement.
+/// A paused client and a slow link also deliver no bytes of those requests. Pings distinguish the
+/// cases: a paused client does not acknowledge them, and a slow link delivers bytes of other
+/// requests before each acknowledgement.
 ///
-/// One waiting request can be enough, because HAProxy stops reading a client's frames at the first one that it cannot forward. So after a stall, each request of the connection is accepted or rejected at once, since any wait would cause another stall. That mode ends after a full interval between periodic checks without concurrent large requests. A proxy's connection lives for days, and its later load may be small enough to wait.
+/// One waiting request can be enough, because HAProxy stops reading a client's frames at the first
+/// one that it cannot forward. So after a stall, each request of the connection is accepted or
+/// rejected at once, since any wait would cause another stall. That mode ends after a full interval
+/// between periodic checks without concurrent large requests. A proxy's connection lives for days,
+/// and its later load may be small enough to wait.
 #[derive(Default)]
 pub(super) struct StallDetector {
-    /// Nonzero after requests that waited for memory have blocked a proxy. While it is, large requests are accepted or rejected at once instead of waiting. Each periodic check of the connection decrements it, and concurrent large requests set it again.
+    /// Nonzero after requests that waited for memory have blocked a proxy. While it is, large
+    /// requests are accepted or rejected at once instead of waiting. Each periodic check of the
+    /// connection decrements it, and concurrent large requests set it again.
     stalled_ticks_left: u8,
-    /// The state of the ping that tests whether a proxy is blocked. `None` unless some large requests wait for memory while others hold memory and are incomplete, since only then can the former block the latter.
+    /// The state of the ping that tests whether a proxy is blocked. `None` unless some large
+    /// requests wait for memory while others hold memory and are incomplete, since only then can
+    /// the former block the latter.
     probe: Option<StallProbe>,
-    /// The number of consecutive acknowledged pings during which no bytes of any large request arrived. At `STALL_PINGS`, the other end is taken to be a proxy that is alive but blocked.
+    /// The number of consecutive acknowledged pings during which no bytes of any large request
+    /// arrived. At `STALL_PINGS`, the other end is taken to be a proxy that is alive but blocked.
     quiet_ping_count: u8,
-    /// The byte counts of the connection's incomplete requests at the previous `update`. Comparing them with the current ones shows whether any bytes have arrived.
+    /// The byte counts of the connection's incomplete requests at the previous `update`. Comparing
+    /// them with the current ones shows whether any bytes have arrived.
     last_uploads: UploadStats,
 }
 
@@ -116,26 +147,34 @@ pub(super) struct StallDetector {
 enum StallProbe {
     /// A ping is sent at this time, unless a request that holds memory receives more bytes first.
     Due(Instant),
-    /// A ping awaits its acknowledgement. `is_quiet` is true while no bytes of the requests that wait for memory have arrived since it was sent. Such bytes would indicate a slow link, and not a blocked proxy.
+    /// A ping awaits its acknowledgement. `is_quiet` is true while no bytes of the requests that
+    /// wait for memory have arrived since it was sent. Such bytes would indicate a slow link, and
+    /// not a blocked proxy.
     Sent { is_quiet: bool },
 }
 
-/// What the [`StallDetector`] asks its connection to do, in order to detect or end a deadlock in which requests that wait for memory have filled a proxy's buffer.
+/// What the [`StallDetector`] asks its connection to do, in order to detect or end a deadlock in
+/// which requests that wait for memory have filled a proxy's buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StallAction {
     Ping,
-    /// Accept each request that waits for memory beyond the usual limit, or reject it, so that the proxy's buffer empties.
+    /// Accept each request that waits for memory beyond the usual limit, or reject it, so that the
+    /// proxy's buffer empties.
     AdmitOrRejectWaiting,
 }
 
 impl StreamWindow {
-    /// Records that the server has consumed `bytes` of the request body. `ahead_bytes` is the extra flow-control window that the stream should have beyond its initial one, for the rest of a large message. Returns the increment of a WINDOW_UPDATE, if one should be sent now.
+    /// Records that the server has consumed `bytes` of the request body. `ahead_bytes` is the extra
+    /// flow-control window that the stream should have beyond its initial one, for the rest of a
+    /// large message. Returns the increment of a WINDOW_UPDATE, if one should be sent now.
     pub(super) fn release(&mut self, bytes: usize, ahead_bytes: usize) -> Option<u32> {
         self.released_bytes += bytes as u64;
         let ahead_bytes = ahead_bytes as u64;
         let due_bytes = (self.released_bytes + ahead_bytes).saturating_sub(self.granted_bytes);
 
-        // Send no WINDOW_UPDATE for a small increment. That cannot block the client: once its whole window has been consumed, `due_bytes` is at least the configured stream window plus `ahead_bytes`, which exceeds this threshold.
+        // Send no WINDOW_UPDATE for a small increment. That cannot block the client: once its whole
+        // window has been consumed, `due_bytes` is at least the configured stream window plus
+        // `ahead_bytes`, which exceeds this threshold.
         if due_bytes < self.min_grant_bytes + ahead_bytes / 4 {
             return None;
         }
@@ -165,7 +204,8 @@ impl ConnectionWindows {
         }
     }
 
-    /// Returns the initial flow-control window of a new stream: HTTP/2's default, until a SETTINGS frame has changed it to the configured size.
+    /// Returns the initial flow-control window of a new stream: HTTP/2's default, until a SETTINGS
+    /// frame has changed it to the configured size.
     pub(super) fn stream_bytes(&self) -> u32 {
         match self.mode {
             WindowMode::Wide | WindowMode::Narrowing => DEFAULT_WINDOW_BYTES,
@@ -177,9 +217,12 @@ impl ConnectionWindows {
         self.connection_bytes
     }
 
-    /// Returns the flow-control state for a new stream. The first gRPC call also triggers the switch from HTTP/2's default stream window to the smaller configured one.
+    /// Returns the flow-control state for a new stream. The first gRPC call also triggers the
+    /// switch from HTTP/2's default stream window to the smaller configured one.
     pub(super) fn open_stream(&mut self, is_grpc: bool) -> StreamWindow {
-        // Reduce the flow-control window of streams as soon as a client uses gRPC. gRPC clients send the most large requests at once, and unlike some HTTP clients, they all handle a reduced window correctly.
+        // Reduce the flow-control window of streams as soon as a client uses gRPC. gRPC clients
+        // send the most large requests at once, and unlike some HTTP clients, they all handle a
+        // reduced window correctly.
         if is_grpc && self.mode == WindowMode::Wide {
             self.mode = WindowMode::Narrowing;
         }
@@ -187,31 +230,41 @@ impl ConnectionWindows {
         StreamWindow { min_grant_bytes, released_bytes: 0, granted_bytes: 0 }
     }
 
-    /// Returns true if the initial flow-control window of streams is to be reduced, and the client has not been told yet. The caller then queues a SETTINGS frame, and calls [`ConnectionWindows::narrow`].
+    /// Returns true if the initial flow-control window of streams is to be reduced, and the client
+    /// has not been told yet. The caller then queues a SETTINGS frame, and calls
+    /// [`ConnectionWindows::narrow`].
     pub(super) fn is_narrowing(&self) -> bool {
         self.mode == WindowMode::Narrowing
     }
 
-    /// Records that the SETTINGS frame that reduces the flow-control window of streams is queued. Each stream can then buffer only little, so the connection-level window is raised to its maximum.
+    /// Records that the SETTINGS frame that reduces the flow-control window of streams is queued.
+    /// Each stream can then buffer only little, so the connection-level window is raised to its
+    /// maximum.
     pub(super) fn narrow(&mut self) {
         assert!(self.is_narrowing(), "the streams are narrowed at most once");
         self.mode = WindowMode::Narrow;
         self.connection_bytes = self.max_connection_bytes;
     }
 
-    /// Sizes the connection-level flow-control window to what the incomplete requests need, and returns the new size if it has changed. This limits memory while streams still have HTTP/2's large default window; afterwards it does nothing.
+    /// Sizes the connection-level flow-control window to what the incomplete requests need, and
+    /// returns the new size if it has changed. This limits memory while streams still have HTTP/2's
+    /// large default window; afterwards it does nothing.
     pub(super) fn update(&mut self, uploads: &UploadStats) -> Option<u32> {
         if self.mode != WindowMode::Wide {
             return None;
         }
 
-        // If this thread has many incomplete requests, reduce the flow-control window of streams to save memory. Spare a client that sends one request at a time: it is not the cause, and some HTTP clients fail when a window shrinks.
+        // If this thread has many incomplete requests, reduce the flow-control window of streams to
+        // save memory. Spare a client that sends one request at a time: it is not the cause, and
+        // some HTTP clients fail when a window shrinks.
         if uploads.request_count > 1 && uploads.executor_request_count > MAX_WIDE_REQUESTS {
             self.mode = WindowMode::Narrowing;
             return None;
         }
 
-        // Allow one DATA frame per incomplete request, because the server can reserve memory for a request only after its first frame has arrived. Also allow the remaining bytes of the requests whose memory is reserved.
+        // Allow one DATA frame per incomplete request, because the server can reserve memory for a
+        // request only after its first frame has arrived. Also allow the remaining bytes of the
+        // requests whose memory is reserved.
         let wanted_bytes = DEFAULT_WINDOW_BYTES as usize
             + uploads.request_count * MAX_PAYLOAD_BYTES
             + uploads.missing_bytes;
@@ -222,12 +275,14 @@ impl ConnectionWindows {
 }
 
 impl StallDetector {
-    /// Returns true if the detector has sent a ping and waits for its acknowledgement. The caller must then poll for that, and pass the result to [`StallDetector::update`].
+    /// Returns true if the detector has sent a ping and waits for its acknowledgement. The caller
+    /// must then poll for that, and pass the result to [`StallDetector::update`].
     pub(super) fn awaits_ping_ack(&self) -> bool {
         matches!(self.probe, Some(StallProbe::Sent { .. }))
     }
 
-    /// Returns the time at which the next ping is due, if one is planned. [`StallDetector::update`] must be called then even if nothing arrives, since a blocked proxy sends nothing.
+    /// Returns the time at which the next ping is due, if one is planned. [`StallDetector::update`]
+    /// must be called then even if nothing arrives, since a blocked proxy sends nothing.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.probe {
             Some(StallProbe::Due(due)) => Some(due),
@@ -239,7 +294,9 @@ impl StallDetector {
         self.stalled_ticks_left = self.stalled_ticks_left.saturating_sub(1);
     }
 
-    /// Checks whether requests that wait for memory are blocking a proxy, and returns what the connection must do next, if anything. Call it at the end of each poll of the connection's task. `is_ping_acked` is true if the last ping has been acknowledged.
+    /// Checks whether requests that wait for memory are blocking a proxy, and returns what the
+    /// connection must do next, if anything. Call it at the end of each poll of the connection's
+    /// task. `is_ping_acked` is true if the last ping has been acknowledged.
     pub(super) fn update(
         &mut self,
         uploads: &UploadStats,
@@ -247,7 +304,10 @@ impl StallDetector {
         now: Instant,
     ) -> Option<StallAction> {
         if self.stalled_ticks_left > 0 {
-            // Waiting requests have recently blocked this connection's proxy. Keep accepting or rejecting requests at once for as long as large ones arrive concurrently. That includes a load that just fits the memory limit, because its next request may have to wait.
+            // Waiting requests have recently blocked this connection's proxy. Keep accepting or
+            // rejecting requests at once for as long as large ones arrive concurrently. That
+            // includes a load that just fits the memory limit, because its next request may have to
+            // wait.
             let is_blocked = uploads.blocked_request_count > 0;
             if is_blocked || uploads.request_count > 1 && uploads.missing_bytes > 0 {
                 self.stalled_ticks_left = STALL_MEMORY_TICKS;
@@ -260,7 +320,8 @@ impl StallDetector {
             return None;
         }
 
-        // If a request that holds memory has received more bytes, the connection is not blocked. Restart the count of pings and their timer then.
+        // If a request that holds memory has received more bytes, the connection is not blocked.
+        // Restart the count of pings and their timer then.
         let last_uploads = std::mem::replace(&mut self.last_uploads, *uploads);
         let probe = match self.probe {
             Some(probe) if uploads.missing_bytes == last_uploads.missing_bytes => probe,
@@ -270,7 +331,9 @@ impl StallDetector {
             }
         };
 
-        // Bytes of requests that wait for memory show a slow link, and not a blocked proxy, only if they arrive while a ping is outstanding. A blocked proxy still forwards new requests from its other clients, and those must not prevent its detection.
+        // Bytes of requests that wait for memory show a slow link, and not a blocked proxy, only if
+        // they arrive while a ping is outstanding. A blocked proxy still forwards new requests from
+        // its other clients, and those must not prevent its detection.
         let has_arrivals = uploads.waiting_bytes > last_uploads.waiting_bytes;
         let (probe, action) = match probe {
             StallProbe::Due(due) if now < due => (Some(probe), None),
@@ -289,7 +352,10 @@ impl StallDetector {
         action
     }
 
-    /// Counts an acknowledged ping. `is_quiet` is true if no request bytes arrived while it was outstanding. [`STALL_PINGS`] such pings in a row show a proxy that is alive but blocked, and the result is then the action that unblocks it. Otherwise the result is the time of the next ping.
+    /// Counts an acknowledged ping. `is_quiet` is true if no request bytes arrived while it was
+    /// outstanding. [`STALL_PINGS`] such pings in a row show a proxy that is alive but blocked, and
+    /// the result is then the action that unblocks it. Otherwise the result is the time of the next
+    /// ping.
     fn on_ping_ack(
         &mut self,
         is_quiet: bool,

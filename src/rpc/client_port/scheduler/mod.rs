@@ -40,22 +40,28 @@ pub(super) use queue::QUANTUM;
 #[derive(Default)]
 pub(super) struct ConnectionScheduler(Mutex<FairQueue<Waker>>);
 
-/// A waker that does not wake the connection's task directly, but queues the connection in the scheduler, which shares time fairly among clients. After the connection has ended, its `key` may be reused, and a late wake then causes a harmless extra poll of another connection.
+/// A waker that does not wake the connection's task directly, but queues the connection in the
+/// scheduler, which shares time fairly among clients. After the connection has ended, its `key` may
+/// be reused, and a late wake then causes a harmless extra poll of another connection.
 struct SchedulerWaker {
     scheduler: Arc<ConnectionScheduler>,
     key: usize,
 }
 
-/// Removes a connection from the scheduler when dropped, so that a connection that has ended does not keep others waiting.
+/// Removes a connection from the scheduler when dropped, so that a connection that has ended does
+/// not keep others waiting.
 struct QueueGuard<'a> {
     scheduler: &'a ConnectionScheduler,
     key: usize,
 }
 
 impl ConnectionScheduler {
-    /// Runs `connection` to completion, but delays its polls so that all client addresses get a fair share of the thread's time. `origin` is the address of its client.
+    /// Runs `connection` to completion, but delays its polls so that all client addresses get a
+    /// fair share of the thread's time. `origin` is the address of its client.
     ///
-    /// `task` must wake the calling task. The scheduler uses it when the connection may run. Waking it directly skips the scheduler's queue, which is done only to close the connection at the connection limit.
+    /// `task` must wake the calling task. The scheduler uses it when the connection may run. Waking
+    /// it directly skips the scheduler's queue, which is done only to close the connection at the
+    /// connection limit.
     pub(super) async fn run<T>(
         self: &Arc<ConnectionScheduler>,
         origin: IpAddr,
@@ -68,7 +74,8 @@ impl ConnectionScheduler {
 
         let mut is_new = true;
         poll_fn(|_| {
-            // Do not poll a new connection at once. Queue it in the scheduler like a woken one, so that a client gains no extra time by opening connections.
+            // Do not poll a new connection at once. Queue it in the scheduler like a woken one, so
+            // that a client gains no extra time by opening connections.
             if mem::take(&mut is_new) {
                 waker.wake_by_ref();
                 return Poll::Pending;
@@ -84,7 +91,8 @@ impl ConnectionScheduler {
 }
 
 impl QueueGuard<'_> {
-    /// Polls the connection once, and records how long that took as the estimate for its next poll. Returns `Pending` without polling if the scheduler lets clients with shorter polls go first.
+    /// Polls the connection once, and records how long that took as the estimate for its next poll.
+    /// Returns `Pending` without polling if the scheduler lets clients with shorter polls go first.
     fn run_time_slice<T>(&self, poll_connection: impl FnOnce() -> Poll<T>) -> Poll<T> {
         let mut queue = self.scheduler.queue();
         if !queue.begin_time_slice(self.key, Waker::wake_by_ref) {
@@ -93,7 +101,10 @@ impl QueueGuard<'_> {
         let is_contended = queue.is_contended();
         drop(queue);
 
-        // If connections of several clients are waiting, they will keep this thread busy for a while. So submit the thread's queued disk writes to the kernel now, instead of leaving the disk idle. With a single client, submitting later is better, because the batches get larger.
+        // If connections of several clients are waiting, they will keep this thread busy for a
+        // while. So submit the thread's queued disk writes to the kernel now, instead of leaving
+        // the disk idle. With a single client, submitting later is better, because the batches get
+        // larger.
         if is_contended {
             runtime::submit_writes();
         }

@@ -106,7 +106,9 @@ pub(super) struct HelloResponse {
     pub(super) node: NodeId,
     /// The latest store format that the acceptor supports.
     pub(super) latest_format: StoreFormat,
-    /// Set if a forced recovery has replaced the dialer's cluster with the responding server's: the member of the old cluster from whose data the new one was created. Present if and only if the rejection is [`HandshakeRejection::Fenced`].
+    /// Set if a forced recovery has replaced the dialer's cluster with the responding server's: the
+    /// member of the old cluster from whose data the new one was created. Present if and only if
+    /// the rejection is [`HandshakeRejection::Fenced`].
     pub(super) predecessor: Option<PredecessorLog>,
 }
 
@@ -125,7 +127,8 @@ pub(super) enum HandshakeRejection {
     Busy = 5,
     /// The dialer presented the certificate of a client, not of a member.
     Certificate = 6,
-    /// The dialer's cluster is obsolete. A forced recovery has created a new cluster from the data of the member that it dialed, and the responding server belongs to that one.
+    /// The dialer's cluster is obsolete. A forced recovery has created a new cluster from the data
+    /// of the member that it dialed, and the responding server belongs to that one.
     Fenced = 7,
 }
 
@@ -218,7 +221,9 @@ impl PeerHello {
         }
     }
 
-    /// Returns the dialer's identity if it belongs to a cluster other than `ours`, and wants to send Raft messages. The caller then checks whether a forced recovery has replaced that cluster with this one. Returns `None` for any other dialer.
+    /// Returns the dialer's identity if it belongs to a cluster other than `ours`, and wants to
+    /// send Raft messages. The caller then checks whether a forced recovery has replaced that
+    /// cluster with this one. Returns `None` for any other dialer.
     pub(super) fn foreign_dial(
         &self,
         ours: Option<ClusterId>,
@@ -274,7 +279,8 @@ impl HelloResponse {
         Ok(HelloResponse { rejection, version, cluster, node, latest_format, predecessor })
     }
 
-    /// Returns the responding server's cluster, if the response says that a forced recovery has created it to replace the dialer's. The dialer's cluster is then obsolete.
+    /// Returns the responding server's cluster, if the response says that a forced recovery has
+    /// created it to replace the dialer's. The dialer's cluster is then obsolete.
     pub(super) fn successor(&self) -> Option<SuccessorCluster> {
         Some(SuccessorCluster { cluster: self.cluster?, predecessor: self.predecessor? })
     }
@@ -286,7 +292,8 @@ impl HelloResponse {
                 "it speaks version {} of the peer protocol, this node version {PROTOCOL_VERSION}",
                 self.version
             ),
-            // The two servers belong to different clusters, and either may hold the only valid data. So the message must not advise deleting a data directory.
+            // The two servers belong to different clusters, and either may hold the only valid
+            // data. So the message must not advise deleting a data directory.
             HandshakeRejection::Cluster | HandshakeRejection::Fenced => match self.cluster {
                 Some(theirs) => format!(
                     "it belongs to another cluster, {theirs}; correct the address, or stop the \

@@ -15,9 +15,11 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::service::context::HandlerContext;
 use crate::types::Revision;
 
-/// The memory that is counted for remembering a watch id. It stays reserved after a watch has ended as compacted, because the id is kept to answer the client's cancel request.
+/// The memory that is counted for remembering a watch id. It stays reserved after a watch has ended
+/// as compacted, because the id is kept to answer the client's cancel request.
 pub(super) const ID_BYTES: usize = 32;
-/// The ids of watches that ended as compacted are kept to answer later cancel requests. A stream keeps as many as it has ever had watches at once, but may always keep this many.
+/// The ids of watches that ended as compacted are kept to answer later cancel requests. A stream
+/// keeps as many as it has ever had watches at once, but may always keep this many.
 const MIN_KEPT_IDS: usize = 64;
 
 impl WatchStream {
@@ -47,7 +49,9 @@ impl WatchStream {
         });
     }
 
-    /// Reserves `bytes` of the memory budget for a new watch. If the budget is exhausted, frees memory by forgetting ids of watches that ended as compacted, which are kept only to answer cancel requests. Returns false if that is not enough.
+    /// Reserves `bytes` of the memory budget for a new watch. If the budget is exhausted, frees
+    /// memory by forgetting ids of watches that ended as compacted, which are kept only to answer
+    /// cancel requests. Returns false if that is not enough.
     pub(super) fn reserve_memory(&mut self, bytes: usize) -> bool {
         let wanted_bytes = self.memory.amount() + bytes;
         if self.memory.resize(wanted_bytes) {

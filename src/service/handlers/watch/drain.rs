@@ -26,21 +26,28 @@ use crate::service::context::HandlerContext;
 use crate::service::error::Error;
 use crate::types::Revision;
 
-/// The state of a watch stream that this member is about to end, for example in a shutdown. Idle watches first get a progress response, so that they resume on another member at a revision that is not compacted.
+/// The state of a watch stream that this member is about to end, for example in a shutdown. Idle
+/// watches first get a progress response, so that they resume on another member at a revision that
+/// is not compacted.
 pub(super) struct WatchDrain {
-    /// The error with which the watch stream ends after its final progress responses, such as `ShuttingDown`.
+    /// The error with which the watch stream ends after its final progress responses, such as
+    /// `ShuttingDown`.
     cause: Error,
     /// The store's revision when the drain began.
     revision: Revision,
     /// The first revision at which a watch can safely resume on another member. Earlier revisions
     /// may be compacted by then.
     first_safe: Revision,
-    /// The id of the next watch to examine. A watch gets a final progress response if its client would otherwise resume it before `first_safe`, at a revision that may be compacted. `None` once all are examined.
+    /// The id of the next watch to examine. A watch gets a final progress response if its client
+    /// would otherwise resume it before `first_safe`, at a revision that may be compacted. `None`
+    /// once all are examined.
     next_watch_id: Option<i64>,
 }
 
 impl WatchStream {
-    /// Prepares to end the watch stream with `cause`, after sending progress responses to the watches that would otherwise resume at a compacted revision. Returns false if no watch can need one, so that the stream can end at once.
+    /// Prepares to end the watch stream with `cause`, after sending progress responses to the
+    /// watches that would otherwise resume at a compacted revision. Returns false if no watch can
+    /// need one, so that the stream can end at once.
     pub(super) fn start_drain(&mut self, cause: &Error, cx: &HandlerContext<'_>) -> bool {
         let first_safe = cx.replica.first_resumable_revision(cx.now_ms);
         if self.slots.is_empty() || first_safe <= Revision(1) || !cx.replica.has_caught_up() {
@@ -59,9 +66,12 @@ impl WatchStream {
         true
     }
 
-    /// Examines the next watches of a stream that is about to end. Schedules a progress response for each that its client would otherwise resume at a revision that may be compacted.
+    /// Examines the next watches of a stream that is about to end. Schedules a progress response
+    /// for each that its client would otherwise resume at a revision that may be compacted.
     ///
-    /// Returns true if earlier calls have already examined all watches. The caller must then stop advancing `horizon`, the last revision that watchers may send. Otherwise a watch with constant writes would keep the stream open.
+    /// Returns true if earlier calls have already examined all watches. The caller must then stop
+    /// advancing `horizon`, the last revision that watchers may send. Otherwise a watch with
+    /// constant writes would keep the stream open.
     pub(super) fn continue_drain(&mut self, cx: &mut HandlerContext<'_>) -> bool {
         let drain = self.drain.as_deref().expect("the stream is parting");
         let WatchDrain { revision, next_watch_id, .. } = *drain;
@@ -69,7 +79,9 @@ impl WatchStream {
             return true;
         }
 
-        // Wait until all events from before the stream began to end are matched against the watchers, so that the final progress responses name a recent revision. A stream without watches must not wait, because events are matched only while there are watchers.
+        // Wait until all events from before the stream began to end are matched against the
+        // watchers, so that the final progress responses name a recent revision. A stream without
+        // watches must not wait, because events are matched only while there are watchers.
         if cx.watchers.scanned() < revision && !self.slots.is_empty() {
             return false;
         }
@@ -86,7 +98,9 @@ impl WatchStream {
         false
     }
 
-    /// Returns whether this stream is about to end, and a watch that its client resumes at `resumes_at` could find that revision compacted. Such a watch needs a progress response with a newer revision.
+    /// Returns whether this stream is about to end, and a watch that its client resumes at
+    /// `resumes_at` could find that revision compacted. Such a watch needs a progress response with
+    /// a newer revision.
     pub(super) fn is_at_risk(&self, resumes_at: Revision) -> bool {
         self.drain.as_ref().is_some_and(|drain| resumes_at < drain.first_safe)
     }

@@ -24,17 +24,22 @@ const JSON_SIZE_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_OVERHEAD_BYTES;
 
-/// The progress of sending one revision that has too many events to read in one step. They are sent in chunks for the watcher at the front of `WatchStream::ready`, and the stream sends nothing else meanwhile.
+/// The progress of sending one revision that has too many events to read in one step. They are sent
+/// in chunks for the watcher at the front of `WatchStream::ready`, and the stream sends nothing
+/// else meanwhile.
 pub(super) struct LargeRevision {
     cursor: EventCursor,
-    /// The total encoded size of the watcher's events in this revision. It is measured in a first pass, because a gRPC message begins with its length.
+    /// The total encoded size of the watcher's events in this revision. It is measured in a first
+    /// pass, because a gRPC message begins with its length.
     len_bytes: usize,
     /// The bytes that are sent so far. `None` while the events are still being measured.
     sent_bytes: Option<usize>,
 }
 
 impl WatchStream {
-    /// Reads the next unsent events of the watcher `slot` from the store, as far as `work_budget` allows, and appends a response with them to `pending`. If the watch was cancelled, frees the watcher instead.
+    /// Reads the next unsent events of the watcher `slot` from the store, as far as `work_budget`
+    /// allows, and appends a response with them to `pending`. If the watch was cancelled, frees the
+    /// watcher instead.
     pub(super) fn read(
         &mut self,
         slot: WatcherSlot,
@@ -60,7 +65,9 @@ impl WatchStream {
         let Ok(events) =
             store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, work_budget)
         else {
-            // The store no longer has the watcher's next revision, because the client was too slow or a snapshot has replaced the store. End the watch as compacted, unless a check can show that the lost revisions had no event for it.
+            // The store no longer has the watcher's next revision, because the client was too slow
+            // or a snapshot has replaced the store. End the watch as compacted, unless a check can
+            // show that the lost revisions had no event for it.
             self.ready.push_front(slot);
             if !self.begin_resuming(slot, cursor.revision, cx) {
                 self.end_as_compacted(id, cx.replica.store().first_event(), cx);
@@ -69,7 +76,10 @@ impl WatchStream {
         };
 
         if cursor.offset > 0 {
-            // The limit on work for this step was reached in the middle of a revision, which must be sent as one message. If no other response has used part of that limit, the revision itself is too large, so send it in chunks. Otherwise try again in the next step.
+            // The limit on work for this step was reached in the middle of a revision, which must
+            // be sent as one message. If no other response has used part of that limit, the
+            // revision itself is too large, so send it in chunks. Otherwise try again in the next
+            // step.
             let large = LargeRevision {
                 cursor: EventCursor::at(cursor.revision),
                 len_bytes: 0,
@@ -109,7 +119,9 @@ impl WatchStream {
         }
     }
 
-    /// Does the next step for a revision that has too many events to read at once. A first pass measures them, because a message begins with its length. A second pass sends them as one message in chunks, or as etcd's watch fragments if the watch accepts those.
+    /// Does the next step for a revision that has too many events to read at once. A first pass
+    /// measures them, because a message begins with its length. A second pass sends them as one
+    /// message in chunks, or as etcd's watch fragments if the watch accepts those.
     pub(super) fn continue_large(
         &mut self,
         mut large: Box<LargeRevision>,
@@ -126,12 +138,14 @@ impl WatchStream {
             work_budget,
         ) {
             Ok(events) => WatchChunk::new(events),
-            // The store has freed this revision, but no part of its message was sent yet, so the stream can continue. The watcher's next `read` handles the loss like any compaction.
+            // The store has freed this revision, but no part of its message was sent yet, so the
+            // stream can continue. The watcher's next `read` handles the loss like any compaction.
             Err(_) if large.sent_bytes.is_none() => return Ok(()),
             Err(_) => return Err(Error::ReadEnded),
         };
 
-        // A message begins with its length, so the first pass over a large revision only adds up the sizes of its events. At the end of the revision, rewind to send them.
+        // A message begins with its length, so the first pass over a large revision only adds up
+        // the sizes of its events. At the end of the revision, rewind to send them.
         let Some(sent_bytes) = large.sent_bytes else {
             large.len_bytes += part.len_bytes();
             if large.cursor.revision > revision {

@@ -46,7 +46,9 @@ const NO_WATCH: i64 = -1;
 const WATCHER_BYTES: usize = 192;
 /// An upper bound for the size of a watch response without its events.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 64;
-/// A revision that no store reaches. A watch whose start revision is not in the store gets this as its next revision, so that it receives no events until it is either allowed to continue or ended as compacted.
+/// A revision that no store reaches. A watch whose start revision is not in the store gets this as
+/// its next revision, so that it receives no events until it is either allowed to continue or ended
+/// as compacted.
 const NEVER: Revision = Revision(i64::MAX as u64);
 
 pub(crate) fn watch(
@@ -93,20 +95,29 @@ struct WatchStream {
     next_id: i64,
     /// The ids of the watches that have ended as compacted, and that the client has not cancelled.
     compacted_ids: BTreeSet<i64>,
-    /// The highest number of watches that the stream has had at once. It limits how many `compacted_ids` are remembered.
+    /// The highest number of watches that the stream has had at once. It limits how many
+    /// `compacted_ids` are remembered.
     peak_watch_count: usize,
-    /// The start revision and id of each watch that was created for a future revision. No progress response is sent until the stream has reached all these revisions, because the client would otherwise resume such a watch before its start.
+    /// The start revision and id of each watch that was created for a future revision. No progress
+    /// response is sent until the stream has reached all these revisions, because the client would
+    /// otherwise resume such a watch before its start.
     future_starts: BTreeSet<(Revision, i64)>,
-    /// The watchers that start at a compacted revision, each with the running check of whether the compacted revisions had an event for it. If they had none, the watch can continue. Each of these watchers stays scheduled to read, which advances its check.
+    /// The watchers that start at a compacted revision, each with the running check of whether the
+    /// compacted revisions had an event for it. If they had none, the watch can continue. Each of
+    /// these watchers stays scheduled to read, which advances its check.
     resume_checks: BTreeMap<WatcherSlot, ResumeCheck>,
-    /// The ids of the watches whose start revision is not in the store. They are ended as compacted only at `expire_at_ms`, which slows down clients that retry at once.
+    /// The ids of the watches whose start revision is not in the store. They are ended as compacted
+    /// only at `expire_at_ms`, which slows down clients that retry at once.
     expiring: BTreeSet<i64>,
     expire_at_ms: u64,
     /// The stream's share of the memory budget for the state of watches.
     memory: BudgetPermit,
-    /// The watchers that may have unsent events. They read in round-robin order, so that one busy watch cannot starve the others of its stream.
+    /// The watchers that may have unsent events. They read in round-robin order, so that one busy
+    /// watch cannot starve the others of its stream.
     ready: VecDeque<WatcherSlot>,
-    /// The last revision whose events the watchers of this stream may send. It normally follows the store. It stays fixed during a progress request, so that the response can name a revision that all watchers have reached and none has passed.
+    /// The last revision whose events the watchers of this stream may send. It normally follows the
+    /// store. It stays fixed during a progress request, so that the response can name a revision
+    /// that all watchers have reached and none has passed.
     horizon: Revision,
     /// The store's revision when a pending progress request arrived. Later requests wait until it
     /// has its response.
@@ -115,18 +126,23 @@ struct WatchStream {
     notify_at_ms: u64,
     /// During a round of periodic progress notifications, the id of the next watch to visit.
     notifying_from: Option<i64>,
-    /// The progress of a revision that has too many events to read in one step, and is sent in chunks. While this is set, the stream sends nothing else.
+    /// The progress of a revision that has too many events to read in one step, and is sent in
+    /// chunks. While this is set, the stream sends nothing else.
     large: Option<Box<LargeRevision>>,
-    /// The memory to reserve while a large revision is sent in chunks to a JSON client. The HTTP transport must buffer all chunks to convert the message as a whole. It is 0 for gRPC, which sends each chunk at once.
+    /// The memory to reserve while a large revision is sent in chunks to a JSON client. The HTTP
+    /// transport must buffer all chunks to convert the message as a whole. It is 0 for gRPC, which
+    /// sends each chunk at once.
     gathered_bytes: usize,
-    /// The number of responses since the stream began or was last handed to its connection's thread. It shows whether the stream sends enough events to make that handover worthwhile.
+    /// The number of responses since the stream began or was last handed to its connection's
+    /// thread. It shows whether the stream sends enough events to make that handover worthwhile.
     sent_response_count: usize,
     /// The version of the users and roles that the watches are checked against.
     auth_version: u64,
     /// After a change of users or roles, the id of the next watch whose permission must be checked.
     /// Until all are checked, each watch is also checked before it reads events.
     checking_from: Option<i64>,
-    /// True if a watch was just cancelled because it lost its permission. For etcd's Go client, which hides the reason of such a cancellation, `next` may then end the whole stream.
+    /// True if a watch was just cancelled because it lost its permission. For etcd's Go client,
+    /// which hides the reason of such a cancellation, `next` may then end the whole stream.
     has_revoked: bool,
     /// The store's compacted revision when the stream began. After a later compaction, the client
     /// may fail to resume an idle watch on a new stream. So a revoked permission then cancels only
@@ -213,7 +229,8 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
     fn free_some(&mut self, max_items: usize, cx: &mut HandlerContext<'_>) -> bool {
         self.ready.extend(cx.watchers.take_woken(cx.id));
         for _ in 0..max_items {
-            // Remove the watchers in `ready` first, because that queue would otherwise keep dangling slots. The watchers that then remain in `slots` are in no queue.
+            // Remove the watchers in `ready` first, because that queue would otherwise keep
+            // dangling slots. The watchers that then remain in `slots` are in no queue.
             let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
                 return true;
             };
@@ -232,9 +249,13 @@ impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
 }
 
 impl WatchStream {
-    /// Returns the wait for a stream that has sent all its events. A stream that has sent many responses is handed to the thread that has its connection, which then sends its events and so relieves the store's thread.
+    /// Returns the wait for a stream that has sent all its events. A stream that has sent many
+    /// responses is handed to the thread that has its connection, which then sends its events and
+    /// so relieves the store's thread.
     ///
-    /// That handover visits every watcher, so it pays off only if many events follow. Creating a watch already sends one response, so the stream must have sent more responses than it has watches.
+    /// That handover visits every watcher, so it pays off only if many events follow. Creating a
+    /// watch already sends one response, so the stream must have sent more responses than it has
+    /// watches.
     fn wait_or_offload(&mut self, cx: &mut HandlerContext<'_>) -> Suspend {
         if !self.expiring.is_empty() {
             return Suspend::WaitForEvent(Some(self.notify_at_ms.min(self.expire_at_ms)));
@@ -275,7 +296,9 @@ impl WatchStream {
     /// Does one time slice of work, and appends its responses to `pending`.
     fn run_slice(&mut self, cx: &mut HandlerContext<'_>) -> Result<(), Error> {
         let limits = &cx.shared.limits;
-        // If the memory budget for unread events, which all clients share, is exhausted, produce only a small response. Small responses are exempt from that budget, so other clients that do not read cannot block this stream.
+        // If the memory budget for unread events, which all clients share, is exhausted, produce
+        // only a small response. Small responses are exempt from that budget, so other clients that
+        // do not read cannot block this stream.
         let has_capacity = cx
             .shared
             .budget(BudgetKind::EventBytes)
@@ -290,7 +313,9 @@ impl WatchStream {
         self.cancel_forbidden(cx);
         self.notify_idle(cx);
 
-        // Stop advancing `horizon`, the last revision that watchers may send, while a progress response is due or the stream is ending. Otherwise, under constant writes, the watchers might never all reach the same revision.
+        // Stop advancing `horizon`, the last revision that watchers may send, while a progress
+        // response is due or the stream is ending. Otherwise, under constant writes, the watchers
+        // might never all reach the same revision.
         let is_frozen = if self.drain.is_some() {
             self.continue_drain(cx)
         } else {
@@ -333,7 +358,9 @@ impl WatchStream {
         (page, rest.next().map(|(id, _)| id))
     }
 
-    /// Removes the watch `id` from the stream, and returns the slot of its watcher. That slot may still be in a queue of watchers with events to read. So the watcher is only marked as cancelled and scheduled, and `read` frees it later.
+    /// Removes the watch `id` from the stream, and returns the slot of its watcher. That slot may
+    /// still be in a queue of watchers with events to read. So the watcher is only marked as
+    /// cancelled and scheduled, and `read` frees it later.
     fn remove(&mut self, id: i64, cx: &mut HandlerContext<'_>) -> Option<WatcherSlot> {
         let slot = self.slots.remove(&id)?;
         self.future_starts.remove(&(cx.watchers[slot].state.start, id));
@@ -361,7 +388,9 @@ impl WatchStream {
         }
     }
 
-    /// Responds to a pending progress request once all watchers have sent their events up to `horizon`, the revision that the response reports. As in etcd, a stream gets no response if it has no watches, or has a watch that starts at a future revision.
+    /// Responds to a pending progress request once all watchers have sent their events up to
+    /// `horizon`, the revision that the response reports. As in etcd, a stream gets no response if
+    /// it has no watches, or has a watch that starts at a future revision.
     fn respond_to_progress_request(&mut self, cx: &HandlerContext<'_>) {
         let is_due = |asked: &mut Revision| {
             self.slots.is_empty()

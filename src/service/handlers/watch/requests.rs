@@ -25,7 +25,9 @@ const MAX_LAG: u64 = 1_000_000_000;
 const UNREACHABLE: Revision = Revision(1 << 53);
 
 impl WatchStream {
-    /// Handles the client's queued create, cancel and progress requests in order, until `work_budget` is spent and other calls must run. Also stops at a progress request, because later requests wait for its response.
+    /// Handles the client's queued create, cancel and progress requests in order, until
+    /// `work_budget` is spent and other calls must run. Also stops at a progress request, because
+    /// later requests wait for its response.
     pub(super) fn handle_requests(
         &mut self,
         work_budget: &mut WorkBudget,
@@ -121,7 +123,9 @@ impl WatchStream {
         self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
 
-        // A watch that starts at a compacted revision may still continue, if the store can prove that the compacted revisions had no event for it. Start that check. If it is impossible, or if the start revision was lost in a restore, end the watch as compacted.
+        // A watch that starts at a compacted revision may still continue, if the store can prove
+        // that the compacted revisions had no event for it. Start that check. If it is impossible,
+        // or if the start revision was lost in a restore, end the watch as compacted.
         if is_compacted && self.begin_resuming(slot, start, cx) {
             cx.watchers.wake(slot);
         } else if is_compacted || is_lost {
@@ -155,9 +159,12 @@ impl WatchStream {
     }
 }
 
-/// Returns whether a watch starts so far beyond the store's revision that the data must have been replaced by an earlier state, such as a backup. Such a watch would never get an event, so it is ended as compacted, which makes its client read the keys again.
+/// Returns whether a watch starts so far beyond the store's revision that the data must have been
+/// replaced by an earlier state, such as a backup. Such a watch would never get an event, so it is
+/// ended as compacted, which makes its client read the keys again.
 ///
-/// Returns false if the store has no key in the watched range. The cluster may then have lost its data by accident, and a client that read the keys again would discard its cached ones.
+/// Returns false if the store has no key in the watched range. The cluster may then have lost its
+/// data by accident, and a client that read the keys again would discard its cached ones.
 fn is_rolled_back(store: &Store, filter: &EventFilter, start: Revision) -> bool {
     start.0 > store.revision().0 + MAX_LAG && start < UNREACHABLE && store.has_key_in(filter)
 }

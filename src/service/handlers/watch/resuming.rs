@@ -21,7 +21,9 @@ use crate::types::Revision;
 const EXPIRY_INTERVAL_MS: u64 = 100;
 
 impl WatchStream {
-    /// Begins to check whether the compacted revisions from `start` on had an event for the watcher `slot`. If they had none, the watch can continue despite the compaction. Returns false if no check is begun, and the watch must end as compacted.
+    /// Begins to check whether the compacted revisions from `start` on had an event for the watcher
+    /// `slot`. If they had none, the watch can continue despite the compaction. Returns false if no
+    /// check is begun, and the watch must end as compacted.
     pub(super) fn begin_resuming(
         &mut self,
         slot: WatcherSlot,
@@ -30,7 +32,9 @@ impl WatchStream {
     ) -> bool {
         let Some(check) = cx.replica.store().begin_resume_check(start) else { return false };
 
-        // Never continue a watch of mökv's own client past a compaction. That client rereads old revisions to detect a restored cluster, and needs the compaction error to learn which are still readable.
+        // Never continue a watch of mökv's own client past a compaction. That client rereads old
+        // revisions to detect a restored cluster, and needs the compaction error to learn which are
+        // still readable.
         if cx.state.checks_lineage {
             return false;
         }
@@ -38,7 +42,9 @@ impl WatchStream {
         true
     }
 
-    /// Continues to check whether the compacted revisions had an event for the watcher `slot`. Once that is known, lets the watcher continue after them if it has missed nothing, and otherwise schedules it to end as compacted.
+    /// Continues to check whether the compacted revisions had an event for the watcher `slot`. Once
+    /// that is known, lets the watcher continue after them if it has missed nothing, and otherwise
+    /// schedules it to end as compacted.
     pub(super) fn continue_resuming(
         &mut self,
         slot: WatcherSlot,
@@ -54,7 +60,9 @@ impl WatchStream {
 
         match outcome {
             ResumeOutcome::At { next, put: None } => cx.watchers.advance(slot, next),
-            // The watch can continue, but must first get a put at its start revision, which the store still has. Send it, unless it lies beyond `horizon`, the last revision that the stream may send now.
+            // The watch can continue, but must first get a put at its start revision, which the
+            // store still has. Send it, unless it lies beyond `horizon`, the last revision that the
+            // stream may send now.
             ResumeOutcome::At { next, put: Some(version) }
                 if version.revision() <= self.horizon =>
             {
@@ -76,7 +84,9 @@ impl WatchStream {
         }
     }
 
-    /// Schedules a watch to end as compacted at the next multiple of `EXPIRY_INTERVAL_MS`. The delay slows down clients that retry at once. The watcher's next revision must be [`NEVER`], so that it gets no events meanwhile.
+    /// Schedules a watch to end as compacted at the next multiple of `EXPIRY_INTERVAL_MS`. The
+    /// delay slows down clients that retry at once. The watcher's next revision must be [`NEVER`],
+    /// so that it gets no events meanwhile.
     pub(super) fn schedule_expiry(&mut self, slot: WatcherSlot, cx: &mut HandlerContext<'_>) {
         if self.expiring.is_empty() {
             self.expire_at_ms = (cx.now_ms + 1).next_multiple_of(EXPIRY_INTERVAL_MS);
@@ -86,9 +96,12 @@ impl WatchStream {
         self.expiring.insert(state.id);
     }
 
-    /// Ends as compacted the watches in `expiring`, whose events are no longer in the store, once their short delay is over.
+    /// Ends as compacted the watches in `expiring`, whose events are no longer in the store, once
+    /// their short delay is over.
     ///
-    /// A pending progress request cuts the delay short. If its response came first, the client could resume those watches at the revision in that response, and would never notice the lost events.
+    /// A pending progress request cuts the delay short. If its response came first, the client
+    /// could resume those watches at the revision in that response, and would never notice the lost
+    /// events.
     pub(super) fn end_expired(
         &mut self,
         work_budget: &mut WorkBudget,

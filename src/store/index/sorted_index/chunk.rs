@@ -93,7 +93,10 @@ impl IndexChunk {
         self.deleted[position] = is_deleted;
     }
 
-    /// Returns the versions at the positions in `part`, for a read at `revision`. Tombstones are skipped if no key of the chunk was created or deleted after `revision`, because those keys did not exist then either. The chunk's last version is never skipped: a reader can only yield at a returned version, and could otherwise block the thread on millions of tombstones.
+    /// Returns the versions at the positions in `part`, for a read at `revision`. Tombstones are
+    /// skipped if no key of the chunk was created or deleted after `revision`, because those keys
+    /// did not exist then either. The chunk's last version is never skipped: a reader can only
+    /// yield at a returned version, and could otherwise block the thread on millions of tombstones.
     pub(super) fn versions_in(
         &self,
         part: Range<usize>,

@@ -64,18 +64,23 @@ pub(in crate::store) struct SortedIndex {
     /// Maps a lower bound of each chunk's keys to the chunk's number. The first bound is the empty
     /// key.
     bounds: BTreeMap<SmallKey, usize>,
-    /// The entries of `bounds` for the chunks that have at least one key that is not deleted. A read uses this map to jump over long runs of tombstones.
+    /// The entries of `bounds` for the chunks that have at least one key that is not deleted. A
+    /// read uses this map to jump over long runs of tombstones.
     live_bounds: BTreeMap<SmallKey, usize>,
-    /// From this revision on, the chunks that are missing from `live_bounds` have held only deleted keys. A read at an earlier revision may need those keys, so it must use `bounds`.
+    /// From this revision on, the chunks that are missing from `live_bounds` have held only deleted
+    /// keys. A read at an earlier revision may need those keys, so it must use `bounds`.
     emptied_at: Revision,
     chunks: Slab<IndexChunk>,
     /// Maps the bound of each section's first chunk to the section's number. A section is a run of
     /// adjacent chunks.
     section_bounds: BTreeMap<SmallKey, usize>,
     sections: Slab<IndexSection>,
-    /// The number of the chunk that received the last insert. Comparing it with that of the next insert updates `scatter`.
+    /// The number of the chunk that received the last insert. Comparing it with that of the next
+    /// insert updates `scatter`.
     last_insert_chunk: usize,
-    /// A score for how randomly the recent inserts were spread over the chunks. If it is high during recovery, the store drops this index and sorts all keys at the end, which is faster. See [`scatter`](SortedIndex::scatter).
+    /// A score for how randomly the recent inserts were spread over the chunks. If it is high
+    /// during recovery, the store drops this index and sorts all keys at the end, which is faster.
+    /// See [`scatter`](SortedIndex::scatter).
     scatter: usize,
 }
 
@@ -131,7 +136,8 @@ impl SortedIndex {
 
         chunk.live_since = chunk.live_since.max(version.revision());
         chunk.last_put = chunk.last_put.max(version.revision());
-        // `live_bounds` lists only chunks with a key that is not deleted. If this chunk has none so far, remember the new key, to update that map after the insert.
+        // `live_bounds` lists only chunks with a key that is not deleted. If this chunk has none so
+        // far, remember the new key, to update that map after the insert.
         let in_non_live_chunk = (chunk.live == 0).then(|| version.clone());
         chunk.versions.insert(position, version);
         chunk.live += added;
@@ -162,7 +168,9 @@ impl SortedIndex {
         }
     }
 
-    /// Appends sorted versions whose keys are greater than all keys in the index. The caller supplies each version's tombstone flag, and an upper bound `revision` on their revisions. Most versions then need not be dereferenced, which avoids a CPU cache miss for each.
+    /// Appends sorted versions whose keys are greater than all keys in the index. The caller
+    /// supplies each version's tombstone flag, and an upper bound `revision` on their revisions.
+    /// Most versions then need not be dereferenced, which avoids a CPU cache miss for each.
     pub(in crate::store) fn append(
         &mut self,
         versions: impl Iterator<Item = (Version, bool)>,
@@ -211,14 +219,16 @@ impl SortedIndex {
 
         chunk.last_put = chunk.last_put.max(version.revision());
         chunk.versions[position] = version;
-        // `live_bounds` lists the chunks with a key that is not deleted. Update it if this write deleted the chunk's last such key, or created its first.
+        // `live_bounds` lists the chunks with a key that is not deleted. Update it if this write
+        // deleted the chunk's last such key, or created its first.
         if chunk.live <= usize::from(!was_live) {
             self.update_live_bounds(old.key());
         }
         PositionHint((number * MAX_CHUNK_KEYS + position) as u32)
     }
 
-    /// Adds the chunk containing `key` to `live_bounds` if any of its keys is not deleted. Otherwise removes it, so that reads jump over it.
+    /// Adds the chunk containing `key` to `live_bounds` if any of its keys is not deleted.
+    /// Otherwise removes it, so that reads jump over it.
     fn update_live_bounds(&mut self, key: &[u8]) {
         let (bound, number) = self.chunk_of(key);
         let bound = bound.clone();
@@ -387,7 +397,9 @@ impl SortedIndex {
         })
     }
 
-    /// Like [`range_at`](SortedIndex::range_at), but skips each chunk for which `is_skipped` is true, except for its last key. A reader can only yield at a returned key, and could otherwise block the thread while it skips many chunks.
+    /// Like [`range_at`](SortedIndex::range_at), but skips each chunk for which `is_skipped` is
+    /// true, except for its last key. A reader can only yield at a returned key, and could
+    /// otherwise block the thread while it skips many chunks.
     fn range_skipping<'a>(
         &'a self,
         start: &'a [u8],
@@ -428,7 +440,8 @@ impl SortedIndex {
         })
     }
 
-    /// Frees one chunk of an index that the store no longer uses. Freeing it all at once could block the thread. Returns false if no chunk is left.
+    /// Frees one chunk of an index that the store no longer uses. Freeing it all at once could
+    /// block the thread. Returns false if no chunk is left.
     pub(in crate::store) fn free_some(&mut self) -> bool {
         self.live_bounds.pop_first();
         self.bounds.pop_first().map(|(_, number)| self.chunks.remove(number)).is_some()

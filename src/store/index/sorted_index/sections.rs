@@ -33,7 +33,8 @@ const SUMS_PER_UNIT: usize = 16;
 /// The inclusive start of a key range, and its exclusive end if it has one.
 type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// The key counts of a run of adjacent chunks of the sorted index. They let a count over a large range add one number instead of visiting each of those chunks.
+/// The key counts of a run of adjacent chunks of the sorted index. They let a count over a large
+/// range add one number instead of visiting each of those chunks.
 #[derive(Debug, Default)]
 pub(super) struct IndexSection {
     pub(super) chunks: usize,
@@ -41,7 +42,8 @@ pub(super) struct IndexSection {
     pub(super) keys: usize,
     /// The number of keys that are not tombstones.
     pub(super) live: usize,
-    /// No key in these chunks was created or deleted after this revision. A count at this revision or a later one can therefore use `live` without examining the keys.
+    /// No key in these chunks was created or deleted after this revision. A count at this revision
+    /// or a later one can therefore use `live` without examining the keys.
     pub(super) live_since: Revision,
 }
 
@@ -76,7 +78,8 @@ impl SortedIndex {
             if let Some(section) = whole.filter(|section| section.live_since <= revision) {
                 count += section.live;
 
-                // This run of chunks holds only deleted keys, and millions more may follow it. Jump to the next chunk that has a key that is not deleted.
+                // This run of chunks holds only deleted keys, and millions more may follow it. Jump
+                // to the next chunk that has a key that is not deleted.
                 if section.live == 0 && revision >= self.emptied_at {
                     let (section_start, _) = range;
                     let next = self.chunks_of(section_start, end, revision).next();
@@ -117,7 +120,9 @@ impl SortedIndex {
         self.sections_of((start, end), meter).map(count).sum()
     }
 
-    /// Splits a key range at the boundaries of the sections, which are runs of chunks with precomputed key counts. Every part except the first and the last covers a whole section, and is returned with it, so that the caller can use its counts.
+    /// Splits a key range at the boundaries of the sections, which are runs of chunks with
+    /// precomputed key counts. Every part except the first and the last covers a whole section, and
+    /// is returned with it, so that the caller can use its counts.
     fn sections_of<'a>(
         &'a self,
         (start, end): KeyBounds<'a>,

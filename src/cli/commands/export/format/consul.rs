@@ -45,7 +45,8 @@ struct ConsulFields {
 /// the input.
 #[derive(Default)]
 pub(super) struct ConsulParser {
-    /// Counts the keys whose `flags` (a number that Consul stores with each key) is not 0. etcd's data model has no such field, so the import drops it and tells the user.
+    /// Counts the keys whose `flags` (a number that Consul stores with each key) is not 0. etcd's
+    /// data model has no such field, so the import drops it and tells the user.
     flagged: KeyCounter,
     /// Counts the keys that were skipped because a session has locked them.
     locked: KeyCounter,
@@ -71,12 +72,18 @@ impl ConsulParser {
             return Err("these are lines of an export; take them out with `jq -c '.[]'`".to_owned());
         }
 
-        // Treat a missing `value` as empty only if all fields of the entry are those of `consul kv export`. Otherwise the value may be in a field with another name, and the key would be imported empty by mistake.
+        // Treat a missing `value` as empty only if all fields of the entry are those of
+        // `consul kv export`. Otherwise the value may be in a field with another name, and the key
+        // would be imported empty by mistake.
         if !has("key") || !has("value") && !is_exported {
             return Err("an entry needs the fields key and value".to_owned());
         }
         if !has("flags") {
-            // Without `flags`, the entry is not from Consul, so its value may be text or base64. Suggest a `jq` filter for each case. If the entry has no unknown fields, the array may hold lines of `mokv export`, so for text suggest `.[]`, which only unwraps the array. The usual filter, `JQ_FROM_TEXT`, would drop the `encoding` and `lease` fields of such lines.
+            // Without `flags`, the entry is not from Consul, so its value may be text or base64.
+            // Suggest a `jq` filter for each case. If the entry has no unknown fields, the array
+            // may hold lines of `mokv export`, so for text suggest `.[]`, which only unwraps the
+            // array. The usual filter, `JQ_FROM_TEXT`, would drop the `encoding` and `lease` fields
+            // of such lines.
             let advice = conversion_advice(if is_exported { ".[]" } else { JQ_FROM_TEXT });
             return Err(format!("without Consul's field flags, the encoding is unknown; {advice}"));
         }

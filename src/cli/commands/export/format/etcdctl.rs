@@ -55,11 +55,16 @@ struct EtcdctlKeyValue {
 /// The state of parsing one range response.
 pub(super) struct EtcdctlParser {
     position: EtcdctlPosition,
-    /// The key-value pairs that were parsed but not yet returned. They are held back until some key has a value, because importing the output of `etcdctl get --keys-only` would overwrite all keys with empty values.
+    /// The key-value pairs that were parsed but not yet returned. They are held back until some key
+    /// has a value, because importing the output of `etcdctl get --keys-only` would overwrite all
+    /// keys with empty values.
     buffered: VecDeque<ImportEntry>,
-    /// The memory used by the keys that are held back while no key has had a value yet. If it exceeds `MAX_LINE_BYTES`, the input is rejected as the output of `etcdctl get --keys-only`.
+    /// The memory used by the keys that are held back while no key has had a value yet. If it
+    /// exceeds `MAX_LINE_BYTES`, the input is rejected as the output of `etcdctl get --keys-only`.
     buffered_bytes: usize,
-    /// True once any key had a value, which proves that the input is not from `etcdctl get --keys-only`. No key is returned before that, because importing such input would erase all values.
+    /// True once any key had a value, which proves that the input is not from
+    /// `etcdctl get --keys-only`. No key is returned before that, because importing such input
+    /// would erase all values.
     has_values: bool,
     has_kvs: bool,
     has_count: bool,
@@ -158,7 +163,9 @@ impl EtcdctlParser {
         Ok(EtcdctlPosition::AfterValue)
     }
 
-    /// Decodes `pair` and queues it for the import. A key with a lease is only counted in `leased`, because etcdctl's output does not say when the lease ends. Fails if many keys were queued and none had a value, which indicates the output of `etcdctl get --keys-only`.
+    /// Decodes `pair` and queues it for the import. A key with a lease is only counted in `leased`,
+    /// because etcdctl's output does not say when the lease ends. Fails if many keys were queued
+    /// and none had a value, which indicates the output of `etcdctl get --keys-only`.
     fn add(&mut self, pair: EtcdctlKeyValue, leased: &mut KeyCounter) -> Result<(), String> {
         self.has_values |= pair.value.is_some();
         let [key, value] = [pair.key, pair.value.unwrap_or_default()]

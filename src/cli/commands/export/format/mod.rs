@@ -202,12 +202,16 @@ impl<'a> ImportReader<'a> {
                 return Ok(None);
             }
 
-            // Skipping the white space after `{` crossed a newline, so this is a pretty-printed object, but the format of `mokv export` needs each object on one line. Reset the line number so that the error points at the `{`.
+            // Skipping the white space after `{` crossed a newline, so this is a pretty-printed
+            // object, but the format of `mokv export` needs each object on one line. Reset the line
+            // number so that the error points at the `{`.
             if self.input.line != line_number {
                 self.input.line = line_number;
                 return Err(unfinished_object_message());
             }
-            // The object is not a response of etcdctl, so parse it as a line of `mokv export`. Begin that line with the `{` and the part of the field name that the test above has consumed.
+            // The object is not a response of etcdctl, so parse it as a line of `mokv export`.
+            // Begin that line with the `{` and the part of the field name that the test above has
+            // consumed.
             line = format!("{{{name}").into_bytes();
         }
 

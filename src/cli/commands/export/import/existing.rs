@@ -52,9 +52,12 @@ pub(super) async fn find(
     Ok(Some(existing.collect()))
 }
 
-/// Finds the keys that already have the value to import, so that the import need not write them. It sends the new values in transaction compares instead of downloading the old ones.
+/// Finds the keys that already have the value to import, so that the import need not write them. It
+/// sends the new values in transaction compares instead of downloading the old ones.
 ///
-/// A separate result for each key requires one nested transaction per key, and etcd writes nested transactions to its Raft log even if they only read. So a transaction without nesting first tests the usual case, in which all values are equal.
+/// A separate result for each key requires one nested transaction per key, and etcd writes nested
+/// transactions to its Raft log even if they only read. So a transaction without nesting first
+/// tests the usual case, in which all values are equal.
 #[derive(Default)]
 pub(super) struct ValueComparer {
     /// True if the last batch had a changed value. The next batch then skips the single transaction

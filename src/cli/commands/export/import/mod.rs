@@ -99,7 +99,9 @@ struct ImportCounts {
     entries: u64,
     /// The entries that were skipped because their key exists and they may not overwrite it.
     skipped: u64,
-    /// The entries with a lease that were skipped because the user may not read their keys. Such an entry must not overwrite an existing key, which may be a lock with a new holder, and testing for that needs read permission.
+    /// The entries with a lease that were skipped because the user may not read their keys. Such an
+    /// entry must not overwrite an existing key, which may be a lock with a new holder, and testing
+    /// for that needs read permission.
     unreadable: u64,
     /// The entries that were skipped because their lease has ended.
     expired: u64,
@@ -239,7 +241,9 @@ fn check_stdin() -> Result<(), CliError> {
 }
 
 impl KeyImporter<'_> {
-    /// Imports `entries` with one write transaction, and adds the numbers of written and skipped keys to `self.done` if that succeeds. Skips an existing key if it already has the imported value, if `--if-absent` was given, or if the entry has a lease.
+    /// Imports `entries` with one write transaction, and adds the numbers of written and skipped
+    /// keys to `self.done` if that succeeds. Skips an existing key if it already has the imported
+    /// value, if `--if-absent` was given, or if the entry has a lease.
     async fn import_batch(
         &self,
         client: &Client,
@@ -423,7 +427,9 @@ async fn check_size(client: &Client, entry: ImportEntry, if_absent: bool) -> Res
     }
     let failure = vec![put_op(&entry, 0, if_absent)];
     let result = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
-    // An entry with a lease is written only if its key is absent, and that compare needs read permission. If the user lacks it, the import will skip the entry anyway, so this size check need not fail.
+    // An entry with a lease is written only if its key is absent, and that compare needs read
+    // permission. If the user lacks it, the import will skip the entry anyway, so this size check
+    // need not fail.
     if entry.expiry.is_some() && result.as_ref().is_err_and(Error::is_permission_denied) {
         return Ok(());
     }

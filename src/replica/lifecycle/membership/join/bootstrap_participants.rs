@@ -30,22 +30,28 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
     pub(in crate::replica::lifecycle::membership) copy: Option<RestoredCopy>,
     /// Whether, and with how many others, this server is configured to bootstrap a cluster.
     pub(in crate::replica::lifecycle::membership) bootstrap: BootstrapPolicy,
-    /// Set if this server must not help to create an empty cluster because of what its data directory holds, such as traces of an earlier membership. Clients would take the empty cluster for the one that had their keys.
+    /// Set if this server must not help to create an empty cluster because of what its data
+    /// directory holds, such as traces of an earlier membership. Clients would take the empty
+    /// cluster for the one that had their keys.
     pub(in crate::replica::lifecycle::membership) bootstrap_ban: Option<ClusterWaitReason>,
     /// This server is a non-voter, so it neither bootstraps a cluster nor helps another server to.
     pub(in crate::replica::lifecycle::membership) is_non_voter: bool,
-    /// This server was restored from a backup that has access control enabled. Every initial member receives all keys, so a server without data may become one only if it is among this server's configured seeds.
+    /// This server was restored from a backup that has access control enabled. Every initial member
+    /// receives all keys, so a server without data may become one only if it is among this server's
+    /// configured seeds.
     pub(in crate::replica::lifecycle::membership) admits_only_seeds: bool,
     /// The quorum rule to use if this server is restored.
     pub(in crate::replica::lifecycle::membership) restore_quorum: Option<BootstrapQuorum>,
     /// The other servers of the initial member list. If one of them misses the bootstrap, the new
     /// cluster reserves its entry, so that it can join later.
     pub(in crate::replica::lifecycle::membership) reservations: Vec<MemberEntry>,
-    /// The id that this server first proposes for the new cluster. Later proposals derive other ids from it, because no two proposals may share an id.
+    /// The id that this server first proposes for the new cluster. Later proposals derive other ids
+    /// from it, because no two proposals may share an id.
     pub(in crate::replica::lifecycle::membership) cluster: ClusterId,
     /// How long this server waits for absent servers before it proceeds with a quorum.
     pub(in crate::replica::lifecycle::membership) wait_ms: u64,
-    /// The seed of the random number generator for the backoff between Paxos ballots. It is unrelated to the seed addresses.
+    /// The seed of the random number generator for the backoff between Paxos ballots. It is
+    /// unrelated to the seed addresses.
     pub(in crate::replica::lifecycle::membership) seed: u64,
 }
 
@@ -58,7 +64,9 @@ impl BootstrapSettings {
             && self.bootstrap_ban.is_none()
     }
 
-    /// Returns the addresses that other servers use as seeds, but this server does not. This server polls them too, to find every server that may take part in the bootstrap. They do not enlarge the quorum.
+    /// Returns the addresses that other servers use as seeds, but this server does not. This server
+    /// polls them too, to find every server that may take part in the bootstrap. They do not
+    /// enlarge the quorum.
     ///
     /// Returns none if gossip or an initial member list already identifies all those servers.
     pub(super) fn seeds_of_seeds(&self, discovery: &SeedDiscovery) -> BTreeSet<String> {
@@ -75,9 +83,12 @@ impl BootstrapSettings {
         addrs.into_iter().take(MAX_LEARNED_SERVERS).cloned().collect()
     }
 
-    /// Returns the servers whose votes count in this server's Paxos ballots for a new cluster: itself, and the servers without a cluster whose latest response satisfies `test`.
+    /// Returns the servers whose votes count in this server's Paxos ballots for a new cluster:
+    /// itself, and the servers without a cluster whose latest response satisfies `test`.
     ///
-    /// If the initial members are configured as a list, only the seeds in that list count. Otherwise any responding server counts, except that a backup with access control excludes servers that have no data and are not seeds.
+    /// If the initial members are configured as a list, only the seeds in that list count.
+    /// Otherwise any responding server counts, except that a backup with access control excludes
+    /// servers that have no data and are not seeds.
     pub(super) fn participants<'a>(
         &self,
         vote_counter: &BootstrapVoteCounter<'a>,
@@ -129,7 +140,10 @@ impl BootstrapSettings {
         let servers = answers.clone().map(|answer| &answer.from);
         let is_counted = vote_counter.quorum != BootstrapQuorum::Responding;
 
-        // Check for servers that were restored from another backup. If this server has a majority of its expected servers, its restore is meant to replace any running cluster, so servers that already have a cluster are no conflict. Without such a majority they are, because nothing else would prevent two clusters from different backups.
+        // Check for servers that were restored from another backup. If this server has a majority
+        // of its expected servers, its restore is meant to replace any running cluster, so servers
+        // that already have a cluster are no conflict. Without such a majority they are, because
+        // nothing else would prevent two clusters from different backups.
         let is_enough = vote_counter.is_quorum(present) && is_counted;
         for DiscoveryReply { from: other, has_duplicate_name, .. } in answers {
             let competes = own.origin() != 0
@@ -152,13 +166,17 @@ impl BootstrapSettings {
         Some(ClusterWaitReason::DuplicateName(duplicate.name.clone()))
     }
 
-    /// Returns whether `other` was restored with a different list of initial members than this server. The two must not bootstrap together: majorities of two different lists need not intersect, so they could create two clusters.
+    /// Returns whether `other` was restored with a different list of initial members than this
+    /// server. The two must not bootstrap together: majorities of two different lists need not
+    /// intersect, so they could create two clusters.
     fn has_other_list(&self, own: &ServerDescription, other: &ServerDescription) -> bool {
         if own.id == other.id || restore_list(own).is_empty() || restore_list(other).is_empty() {
             return false;
         }
 
-        // `other` may run under another name than this server's initial member list gives it. So find its entry in that list by name or by address, and compare only the remaining entries by name.
+        // `other` may run under another name than this server's initial member list gives it. So
+        // find its entry in that list by name or by address, and compare only the remaining entries
+        // by name.
         let reservations = &self.reservations;
         let is_same = restore_list(own).len() == restore_list(other).len()
             && reservations.iter().any(|member_entry| is_entry_of(member_entry, other))
@@ -169,7 +187,9 @@ impl BootstrapSettings {
     }
 }
 
-/// Returns whether `other` can vote for or block the cluster that `own` wants to bootstrap. Any server can, unless `own` has migrated its data from etcd. Then only servers with the same data count, because only a majority of those proves that etcd has not resumed writes.
+/// Returns whether `other` can vote for or block the cluster that `own` wants to bootstrap. Any
+/// server can, unless `own` has migrated its data from etcd. Then only servers with the same data
+/// count, because only a majority of those proves that etcd has not resumed writes.
 pub(super) fn is_relevant_to(own: &ServerDescription, other: &ServerDescription) -> bool {
     own.etcd_id().is_none() || other.origin() == own.origin()
 }

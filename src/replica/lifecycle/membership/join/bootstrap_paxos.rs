@@ -80,7 +80,8 @@ const BACKOFF_MS: u64 = 100;
 /// The backoff between ballots stops growing after this many doublings, at 12.8 s.
 const MAX_DOUBLINGS: u32 = 7;
 
-/// The next action of a server that runs Paxos with other servers to agree on the first log entry of a new cluster.
+/// The next action of a server that runs Paxos with other servers to agree on the first log entry
+/// of a new cluster.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::replica::lifecycle::membership) enum BootstrapStep {
     /// Persist this acceptor state, then call [`BootstrapPaxos::stored`].
@@ -99,15 +100,21 @@ pub(in crate::replica::lifecycle::membership) struct BootstrapPaxos {
     acceptor: AcceptorState,
     /// The acceptor state that is being written to disk, and the time when the write began.
     storing: Option<(AcceptorState, u64)>,
-    /// The addresses of the servers without a cluster that have contacted this server. It polls them as well as its seeds, so that they can take part in its Paxos ballots.
+    /// The addresses of the servers without a cluster that have contacted this server. It polls
+    /// them as well as its seeds, so that they can take part in its Paxos ballots.
     learned_addrs: BTreeMap<NodeId, String>,
-    /// The servers that have this server as a configured seed, most recent last. They count this server towards their bootstrap quorum, and wait for it before they create a cluster alone.
+    /// The servers that have this server as a configured seed, most recent last. They count this
+    /// server towards their bootstrap quorum, and wait for it before they create a cluster alone.
     seed_of: VecDeque<NodeId>,
-    /// The name of a server with data from a backup, if this server has seen one. While it is set, this server does not help to create an empty cluster, which would lack that data. It is never cleared, because a restored server that stops responding may only be restarting.
+    /// The name of a server with data from a backup, if this server has seen one. While it is set,
+    /// this server does not help to create an empty cluster, which would lack that data. It is
+    /// never cleared, because a restored server that stops responding may only be restarting.
     restored_peer: Option<String>,
-    /// This server currently reaches enough servers to start a Paxos ballot. It reports this to the others, so that only one of the servers that could propose does so.
+    /// This server currently reaches enough servers to start a Paxos ballot. It reports this to the
+    /// others, so that only one of the servers that could propose does so.
     is_candidate: bool,
-    /// The time since which this server has been the one that starts Paxos ballots, because no server with precedence can. The wait for absent servers is measured from here.
+    /// The time since which this server has been the one that starts Paxos ballots, because no
+    /// server with precedence can. The wait for absent servers is measured from here.
     proposer_since_ms: Option<u64>,
     /// The number of ballots that this process has begun.
     ballot_count: u32,
@@ -314,9 +321,12 @@ impl BootstrapPaxos {
         }
     }
 
-    /// Returns whether this server will act as a Paxos acceptor for the cluster that `requester` proposes.
+    /// Returns whether this server will act as a Paxos acceptor for the cluster that `requester`
+    /// proposes.
     ///
-    /// It supports a cluster without data only if it knows of no server that was restored from a backup, and its own data directory does not forbid that. It supports a cluster from a backup only if no known server has a competing backup.
+    /// It supports a cluster without data only if it knows of no server that was restored from a
+    /// backup, and its own data directory does not forbid that. It supports a cluster from a backup
+    /// only if no known server has a competing backup.
     fn consents(
         &self,
         own: &ServerDescription,
@@ -388,7 +398,8 @@ impl BootstrapPaxos {
             return BootstrapStep::Wait(reason);
         }
 
-        // Several servers may reach a quorum. Only the one with the most recent restore, and then the lowest id, starts Paxos ballots, so that ballots rarely compete.
+        // Several servers may reach a quorum. Only the one with the most recent restore, and then
+        // the lowest id, starts Paxos ballots, so that ballots rarely compete.
         self.is_candidate = true;
         let has_precedence = |server: &&ServerDescription| {
             server.as_searching().is_some_and(|search| search.is_candidate)
@@ -435,7 +446,9 @@ impl BootstrapPaxos {
         let entry = self.accepted().filter(|entry| entry.origin == vote_counter.own.origin())?;
         let agrees =
             |answer: &DiscoveryReply| acceptor_of(&answer.from).accepted == self.acceptor.accepted;
-        // The chosen entry contains the hash of the restored data that the cluster begins with. Wait until this server has hashed its own data. Otherwise it would treat that data as different, and needlessly fetch it again from the leader.
+        // The chosen entry contains the hash of the restored data that the cluster begins with.
+        // Wait until this server has hashed its own data. Otherwise it would treat that data as
+        // different, and needlessly fetch it again from the leader.
         let is_chosen = !vote_counter.own.is_hashing()
             && vote_counter.can_choose(entry, &self.settings.participants(vote_counter, agrees));
         is_chosen.then_some(entry)
@@ -461,7 +474,8 @@ impl BootstrapPaxos {
             false => has_waited && !needs_all && vote_counter.is_quorum(servers),
         };
 
-        // If no other server takes part in the bootstrap, Paxos is not needed. Create a single-member cluster directly, once every seed has been tried or the wait is over.
+        // If no other server takes part in the bootstrap, Paxos is not needed. Create a
+        // single-member cluster directly, once every seed has been tried or the wait is over.
         if present.len() == 1 && self.accepted().is_none() {
             let has_asked = has_waited
                 || vote_counter.discovery.has_tried_all()
@@ -501,7 +515,9 @@ impl BootstrapPaxos {
         }))
     }
 
-    /// Builds the proposal for the new cluster's first log entry, with this server and `initial_members` as voters. A server that is configured as an initial member but is absent gets a reserved entry in etcd's member list, so that it can join later.
+    /// Builds the proposal for the new cluster's first log entry, with this server and
+    /// `initial_members` as voters. A server that is configured as an initial member but is absent
+    /// gets a reserved entry in etcd's member list, so that it can join later.
     pub(super) fn new_entry(
         &self,
         own: &ServerDescription,

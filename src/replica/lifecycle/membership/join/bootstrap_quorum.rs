@@ -36,7 +36,9 @@ pub(in crate::replica::lifecycle::membership) enum BootstrapQuorum {
     /// number is 0, the quorum is a majority of this server and its seeds, including the seeds
     /// whose host names do not resolve.
     Expected(usize),
-    /// The quorum is all servers that were restored from a backup and that respond, however few. A restored server with `force-new-cluster` uses this rule. It is safe only while the restored servers can reach each other.
+    /// The quorum is all servers that were restored from a backup and that respond, however few. A
+    /// restored server with `force-new-cluster` uses this rule. It is safe only while the restored
+    /// servers can reach each other.
     Responding,
 }
 
@@ -44,7 +46,8 @@ pub(in crate::replica::lifecycle::membership) enum BootstrapQuorum {
 pub(in crate::replica::lifecycle::membership) struct BootstrapVoteCounter<'a> {
     pub(in crate::replica::lifecycle::membership) quorum: BootstrapQuorum,
     pub(in crate::replica::lifecycle::membership) own: &'a ServerDescription,
-    /// Another server has this server as a configured seed. This server then counts itself as a seed when it checks for a majority of the seeds.
+    /// Another server has this server as a configured seed. This server then counts itself as a
+    /// seed when it checks for a majority of the seeds.
     pub(in crate::replica::lifecycle::membership) is_seed: bool,
     pub(in crate::replica::lifecycle::membership) discovery: &'a SeedDiscovery,
 }
@@ -208,7 +211,10 @@ impl BootstrapVoteCounter<'_> {
             !self.discovery.poll.response_at(addr).is_some_and(|seed| seed.from.is_non_voter())
         });
 
-        // A quorum needs a majority of the seeds, but the resolved seeds omit this server's own address. Count this server as a seed if another server has it as one, or if no number of servers is configured. Otherwise a majority would need more of the other servers than necessary.
+        // A quorum needs a majority of the seeds, but the resolved seeds omit this server's own
+        // address. Count this server as a seed if another server has it as one, or if no number of
+        // servers is configured. Otherwise a majority would need more of the other servers than
+        // necessary.
         let has_no_number = self.quorum == BootstrapQuorum::Expected(0);
         let own = (self.is_seed || has_no_number).then_some(self.own.id);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();

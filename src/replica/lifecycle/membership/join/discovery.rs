@@ -98,7 +98,9 @@ impl SeedDiscovery {
         self.poll.servers().any(|server| server.peer_addr == addr && server.id != node)
     }
 
-    /// Remembers which server and cluster were seen at `addr`, if that is the address of a configured seed. Other addresses are ignored, because a server there may belong to an unrelated cluster.
+    /// Remembers which server and cluster were seen at `addr`, if that is the address of a
+    /// configured seed. Other addresses are ignored, because a server there may belong to an
+    /// unrelated cluster.
     fn record(&mut self, addr: &str, report: SeedReport) {
         if self.seeds.resolved.iter().flatten().any(|seed| seed == addr) {
             self.reported.insert(addr.to_owned(), report);
@@ -173,7 +175,9 @@ impl SeedDiscovery {
         &self,
         gossip: &Gossip,
     ) -> bool {
-        // If gossip tracks the server at a seed, use its gossip state, because its last polled response may be 20 s old. Gossip does not track members of other clusters, so only for those does the polled response count.
+        // If gossip tracks the server at a seed, use its gossip state, because its last polled
+        // response may be 20 s old. Gossip does not track members of other clusters, so only for
+        // those does the polled response count.
         let is_foreign = |server: &ServerDescription| {
             server.cluster().is_some() && gossip.member(server.id).is_none()
         };

@@ -74,13 +74,16 @@ const SEED_TIMEOUT_MS: u64 = 3_000;
 pub(in crate::replica::lifecycle::membership) struct JoinEvidence {
     /// The time at which this server began to search for a cluster.
     pub(in crate::replica::lifecycle::membership) since_ms: u64,
-    /// The clusters whose live members have contacted this server. Any of them keeps a server without data from bootstrapping a cluster. A server without seeds may join one of them.
+    /// The clusters whose live members have contacted this server. Any of them keeps a server
+    /// without data from bootstrapping a cluster. A server without seeds may join one of them.
     pub(in crate::replica::lifecycle::membership) clusters: BTreeSet<ClusterId>,
     /// A cluster that has dialed this server by its node id, and so has it in its configuration.
     pub(in crate::replica::lifecycle::membership) dialed_by: Option<ClusterId>,
     /// The addresses of the live servers without a cluster, by id.
     pub(in crate::replica::lifecycle::membership) searching: BTreeMap<NodeId, String>,
-    /// Set if an existing cluster expects a member at this server's address, or if the server is still listening for such a cluster. The server must not bootstrap then, because it may be a member that has lost its disk.
+    /// Set if an existing cluster expects a member at this server's address, or if the server is
+    /// still listening for such a cluster. The server must not bootstrap then, because it may be a
+    /// member that has lost its disk.
     pub(super) claim: Option<AddressClaim>,
     /// The reason why a seed's responses are ignored, and the name of that seed.
     pub(super) mismatch: Option<(ClusterMismatch, String)>,
@@ -137,7 +140,9 @@ pub(in crate::replica::lifecycle::membership) fn next_step(
         }
     };
 
-    // A seed is ignored if its cluster has another `cluster-name`, or does not list this server. That then looks like a lack of servers. Report why the seed is ignored instead, because that is what the operator has to fix.
+    // A seed is ignored if its cluster has another `cluster-name`, or does not list this server.
+    // That then looks like a lack of servers. Report why the seed is ignored instead, because that
+    // is what the operator has to fix.
     let lacks_servers = matches!(
         reason,
         ClusterWaitReason::NoBootstrap
@@ -157,11 +162,15 @@ pub(in crate::replica::lifecycle::membership) fn next_step(
 }
 
 impl JoinInputs<'_> {
-    /// Decides whether this server joins an existing cluster, bootstraps a new one, or waits. The module's documentation lists the rules. The caller must still keep a non-voter from bootstrapping.
+    /// Decides whether this server joins an existing cluster, bootstraps a new one, or waits. The
+    /// module's documentation lists the rules. The caller must still keep a non-voter from
+    /// bootstrapping.
     fn decide(&self) -> JoinDecision {
         let known = self.known_clusters();
 
-        // Join the cluster whose first entry this server has accepted, or one that was created from this server's backup. A restored server must finish hashing its data first. Otherwise it would treat that data as different from the cluster's, and fetch it again.
+        // Join the cluster whose first entry this server has accepted, or one that was created from
+        // this server's backup. A restored server must finish hashing its data first. Otherwise it
+        // would treat that data as different from the cluster's, and fetch it again.
         if !self.own.is_hashing() {
             let accepted =
                 self.paxos.accepted().filter(|entry| known.contains(&ClusterId(entry.cluster)));
@@ -202,7 +211,9 @@ impl JoinInputs<'_> {
         }
     }
 
-    /// Decides whether to join or wait when this server has seen an existing cluster. It joins only if exactly one cluster is a candidate, and never bootstraps a second one (rows 4 to 7 of the module's table).
+    /// Decides whether to join or wait when this server has seen an existing cluster. It joins only
+    /// if exactly one cluster is a candidate, and never bootstraps a second one (rows 4 to 7 of the
+    /// module's table).
     fn decide_with_known_cluster(&self) -> JoinDecision {
         let invitations = Vec::from_iter(self.inviting_clusters());
         let restored = self.discovery.poll.servers().find(|server| server.copy().is_some());
@@ -213,7 +224,9 @@ impl JoinInputs<'_> {
             (_, Some(restored)) if !is_needed => {
                 ClusterWaitReason::BesideRestored(restored.name.clone())
             }
-            // Do not join the existing cluster: this server has accepted a Paxos proposal for a different, new cluster. The other servers may have chosen that proposal, and their cluster would then need this server's vote.
+            // Do not join the existing cluster: this server has accepted a Paxos proposal for a
+            // different, new cluster. The other servers may have chosen that proposal, and their
+            // cluster would then need this server's vote.
             ([_], _) if !is_needed && self.paxos.accepted().is_some() => {
                 ClusterWaitReason::SeveralClusters
             }
@@ -233,7 +246,9 @@ impl JoinInputs<'_> {
         })
     }
 
-    /// Decides whether to bootstrap a cluster or to wait, when this server has found none to join. It waits if there is a sign that data exists elsewhere, or if its settings forbid a bootstrap (rows 8 to 13 of the module's table).
+    /// Decides whether to bootstrap a cluster or to wait, when this server has found none to join.
+    /// It waits if there is a sign that data exists elsewhere, or if its settings forbid a
+    /// bootstrap (rows 8 to 13 of the module's table).
     fn decide_without_cluster(&self) -> JoinDecision {
         let settings = &self.paxos.settings;
         let JoinEvidence { claim, mismatch, .. } = self.evidence;
@@ -263,9 +278,12 @@ impl JoinInputs<'_> {
         )
     }
 
-    /// Decides whether a server with the setting `bootstrap` may create a single-member cluster now.
+    /// Decides whether a server with the setting `bootstrap` may create a single-member cluster
+    /// now.
     ///
-    /// It must wait if it has accepted another server's Paxos proposal, or if a seed with the same setting has precedence. It also waits while a seed is unreachable, because this server may have lost its disk, and that seed may still run its former cluster.
+    /// It must wait if it has accepted another server's Paxos proposal, or if a seed with the same
+    /// setting has precedence. It also waits while a seed is unreachable, because this server may
+    /// have lost its disk, and that seed may still run its former cluster.
     fn decide_lone_bootstrap(&self) -> JoinDecision {
         let initial_members = ServersById::from([(self.own.id, self.own)]);
         if let Some(entry) = self.paxos.accepted() {
@@ -284,7 +302,10 @@ impl JoinInputs<'_> {
         }
     }
 
-    /// Returns whether this server must leave the creation of the cluster to `seed`, because both have the setting `bootstrap` and would otherwise create two clusters. This server goes first only if it has the lower id and is itself a seed of that server; otherwise that server would not wait for it.
+    /// Returns whether this server must leave the creation of the cluster to `seed`, because both
+    /// have the setting `bootstrap` and would otherwise create two clusters. This server goes first
+    /// only if it has the lower id and is itself a seed of that server; otherwise that server would
+    /// not wait for it.
     fn yields_to(&self, seed: &ServerDescription) -> bool {
         let seed_yields = self.own.id < seed.id && self.paxos.is_seed_of(seed.id);
         seed.as_searching().is_some_and(|search| search.bootstraps_alone) && !seed_yields
@@ -303,9 +324,12 @@ impl JoinInputs<'_> {
         answering.chain(reported).chain(contacting).collect()
     }
 
-    /// Returns the running cluster that this server, which was restored from a backup, should join instead of bootstrapping one. That is a cluster that was created from the same backup, or that has reserved this server's etcd member id.
+    /// Returns the running cluster that this server, which was restored from a backup, should join
+    /// instead of bootstrapping one. That is a cluster that was created from the same backup, or
+    /// that has reserved this server's etcd member id.
     ///
-    /// A cluster from the same backup does not count if it already has a member with this server's name, because it then comes from an earlier restore.
+    /// A cluster from the same backup does not count if it already has a member with this server's
+    /// name, because it then comes from an earlier restore.
     fn cluster_of_restore(&self, copy: &RestoredCopy) -> Option<BootstrappedCluster> {
         let is_own = |answer: &&DiscoveryReply| {
             answer.from.origin() == copy.origin && !answer.has_duplicate_name
@@ -321,7 +345,10 @@ impl JoinInputs<'_> {
         })
     }
 
-    /// Returns the clusters that this server may join: those with a member that has data at one of its seed addresses, and one that has dialed it by its node id. Other contact may be meant for a previous owner of this server's address. Without seeds, returns all clusters that contact this server.
+    /// Returns the clusters that this server may join: those with a member that has data at one of
+    /// its seed addresses, and one that has dialed it by its node id. Other contact may be meant
+    /// for a previous owner of this server's address. Without seeds, returns all clusters that
+    /// contact this server.
     fn inviting_clusters(&self) -> BTreeSet<ClusterId> {
         if !self.discovery.has_seeds() {
             return self.evidence.clusters.clone();
@@ -331,20 +358,26 @@ impl JoinInputs<'_> {
         let mut clusters = BTreeSet::from_iter(
             with_data.map(|(cluster, _)| cluster).chain(self.evidence.dialed_by),
         );
-        // After a forced recovery, the members of the old cluster stop, but this server still remembers the cluster id that they reported. So if the seeds have reported several clusters, keep only those with a member that still responds.
+        // After a forced recovery, the members of the old cluster stop, but this server still
+        // remembers the cluster id that they reported. So if the seeds have reported several
+        // clusters, keep only those with a member that still responds.
         if clusters.len() > 1 && self.discovery.has_tried_all() {
             clusters.retain(|cluster| self.members().any(|member| member.cluster == *cluster));
         }
         clusters
     }
 
-    /// Returns whether `cluster` has a leader, or has dialed this server by its node id and so lists it as a member. This server joins such a cluster even while a restore or a bootstrap of another cluster is in progress.
+    /// Returns whether `cluster` has a leader, or has dialed this server by its node id and so
+    /// lists it as a member. This server joins such a cluster even while a restore or a bootstrap
+    /// of another cluster is in progress.
     fn is_needed_by(&self, cluster: ClusterId) -> bool {
         self.evidence.dialed_by == Some(cluster)
             || self.members().any(|member| member.cluster == cluster && member.has_leader)
     }
 
-    /// Returns whether the evidence for `cluster` is strong enough to join it before all seeds have been tried. That requires that a majority of the seeds reports it, or that it has dialed this server by its node id. The report of a single seed may be outdated.
+    /// Returns whether the evidence for `cluster` is strong enough to join it before all seeds have
+    /// been tried. That requires that a majority of the seeds reports it, or that it has dialed
+    /// this server by its node id. The report of a single seed may be outdated.
     fn is_confirmed(&self, cluster: ClusterId) -> bool {
         let seeds =
             self.discovery.other_seed_addrs().count() + self.discovery.seeds.unresolved.len();
@@ -360,13 +393,17 @@ impl JoinInputs<'_> {
     }
 }
 
-/// Converts the agreed first log entry of a new cluster into what this server needs to enter it: the cluster id, the address of another member, and the initial configuration if this server can begin with it.
+/// Converts the agreed first log entry of a new cluster into what this server needs to enter it:
+/// the cluster id, the address of another member, and the initial configuration if this server can
+/// begin with it.
 fn choice_from_entry(own: &ServerDescription, entry: &ClusterProposal) -> BootstrappedCluster {
     let configuration = entry.configuration();
     let mut others = configuration.members.iter().filter(|(id, _)| **id != own.id);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
 
-    // The first entry contains a hash of the data that the new cluster begins with. If this server's data differs, it must not begin its log with that entry. It starts without a configuration, and receives a snapshot from the leader.
+    // The first entry contains a hash of the data that the new cluster begins with. If this
+    // server's data differs, it must not begin its log with that entry. It starts without a
+    // configuration, and receives a snapshot from the leader.
     let has_state = own.origin() == entry.origin && own.copy_state() == entry.state;
     let first = (has_state && configuration.contains(own.id)).then_some(configuration);
     BootstrappedCluster { cluster: ClusterId(entry.cluster), initial_configuration: first, seed }

@@ -58,33 +58,44 @@ pub(in crate::replica::lifecycle::membership) struct JoinFilter {
     /// The name of this server, and the addresses by which a cluster may list it.
     own: DiscoveredMember,
     cluster_name: String,
-    /// The other servers that this server's settings name as initial members. They are compared with a cluster's voters, to check that it is the cluster that this server is meant to join.
+    /// The other servers that this server's settings name as initial members. They are compared
+    /// with a cluster's voters, to check that it is the cluster that this server is meant to join.
     listed: Vec<MemberEntry>,
-    /// This server joins only a cluster that lists it, or whose voters match its configured initial members. Set by `confirm-joins`, unless the server is restored from a backup.
+    /// This server joins only a cluster that lists it, or whose voters match its configured initial
+    /// members. Set by `confirm-joins`, unless the server is restored from a backup.
     confirm_joins: bool,
-    /// This server has no data, and is configured to create a single-member cluster. If it has no seeds either, it first listens for an existing cluster that expects a member at its address.
+    /// This server has no data, and is configured to create a single-member cluster. If it has no
+    /// seeds either, it first listens for an existing cluster that expects a member at its address.
     bootstraps_alone: bool,
-    /// This server's peer address is not a loopback address, so other machines can dial it. Only then does it listen for an existing cluster before it bootstraps one.
+    /// This server's peer address is not a loopback address, so other machines can dial it. Only
+    /// then does it listen for an existing cluster before it bootstraps one.
     is_reachable: bool,
-    /// The time of the first tick. A server without seeds listens for an existing cluster for a while before it bootstraps one, and that period is measured from here.
+    /// The time of the first tick. A server without seeds listens for an existing cluster for a
+    /// while before it bootstraps one, and that period is measured from here.
     began_ms: Option<u64>,
     /// The last response of each seed, by address, and the reason why it is ignored, if it is.
     seed_responses: BTreeMap<String, (ServerDescription, Option<ClusterMismatch>)>,
-    /// The clusters whose members have dialed this server's peer address. A cluster dials only its members, so each of them expects a server here. A dial therefore extends the time for which this server listens before it bootstraps.
+    /// The clusters whose members have dialed this server's peer address. A cluster dials only its
+    /// members, so each of them expects a server here. A dial therefore extends the time for which
+    /// this server listens before it bootstraps.
     dialers: BTreeSet<ClusterId>,
-    /// The last member that has polled this server and whose cluster this server may join, and the time of its request. A server without seeds can find its cluster in this way.
+    /// The last member that has polled this server and whose cluster this server may join, and the
+    /// time of its request. A server without seeds can find its cluster in this way.
     inviter: Option<(ServerDescription, u64)>,
     /// Evidence that an existing cluster uses this server's address, which prevents a bootstrap. It
     /// never expires, because a cluster that stops making contact may only be restarting.
     claim: Option<AddressClaim>,
-    /// The hash of the backup of the last restored server that has polled this server. This server may join a cluster that was created from that backup, even if the cluster does not list it.
+    /// The hash of the backup of the last restored server that has polled this server. This server
+    /// may join a cluster that was created from that backup, even if the cluster does not list it.
     restored_origin: Option<u64>,
 }
 
-/// The reason why a server may not join the cluster that it has found at a seed. If several seeds have different reasons, the operator is shown the one that comes first here.
+/// The reason why a server may not join the cluster that it has found at a seed. If several seeds
+/// have different reasons, the operator is shown the one that comes first here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::replica::lifecycle::membership) enum ClusterMismatch {
-    /// The cluster's voters match this server's configured initial members, but the cluster has no member entry for this server. The server waits until an operator calls `MemberAdd`.
+    /// The cluster's voters match this server's configured initial members, but the cluster has no
+    /// member entry for this server. The server waits until an operator calls `MemberAdd`.
     Unlisted,
     /// The cluster has a different `cluster-name`.
     OtherName,
@@ -96,11 +107,14 @@ pub(in crate::replica::lifecycle::membership) enum ClusterMismatch {
 /// without seeds.
 #[derive(Clone, Debug)]
 pub(in crate::replica::lifecycle::membership) enum AddressClaim {
-    /// No cluster has contacted this server yet, but one that expects a member at its address still might. The server keeps listening before it bootstraps.
+    /// No cluster has contacted this server yet, but one that expects a member at its address still
+    /// might. The server keeps listening before it bootstraps.
     Unknown,
-    /// The member with this name has polled this server's address, which is one of its configured seeds.
+    /// The member with this name has polled this server's address, which is one of its configured
+    /// seeds.
     SeedOf(String),
-    /// The member with this name has sent a member list that contains this server's name and address.
+    /// The member with this name has sent a member list that contains this server's name and
+    /// address.
     ListedBy(String),
 }
 
@@ -130,7 +144,9 @@ impl JoinFilter {
         }
     }
 
-    /// Returns whether this server must not gossip until it has a cluster. That is the case if it has to check a cluster's member list or `cluster-name` before it joins, because gossip messages carry neither.
+    /// Returns whether this server must not gossip until it has a cluster. That is the case if it
+    /// has to check a cluster's member list or `cluster-name` before it joins, because gossip
+    /// messages carry neither.
     pub(in crate::replica::lifecycle::membership) fn suppresses_gossip(
         &self,
         discovery: &SeedDiscovery,
@@ -138,7 +154,9 @@ impl JoinFilter {
         self.needs_listing(discovery) || !self.cluster_name.is_empty()
     }
 
-    /// Returns whether this server may join a cluster that contacts it only if that cluster's member list contains this server. That holds with `confirm-joins`, and for a server that is configured to create its own cluster and has no seeds.
+    /// Returns whether this server may join a cluster that contacts it only if that cluster's
+    /// member list contains this server. That holds with `confirm-joins`, and for a server that is
+    /// configured to create its own cluster and has no seeds.
     fn needs_listing(&self, discovery: &SeedDiscovery) -> bool {
         self.confirm_joins || self.bootstraps_without_seeds(discovery)
     }
@@ -147,7 +165,9 @@ impl JoinFilter {
         self.bootstraps_alone && !discovery.has_seeds()
     }
 
-    /// Drops outdated evidence about clusters: the responses from addresses that are no longer seeds, and the member that last offered this server a cluster to join, if that member has gone silent or another server now has its address.
+    /// Drops outdated evidence about clusters: the responses from addresses that are no longer
+    /// seeds, and the member that last offered this server a cluster to join, if that member has
+    /// gone silent or another server now has its address.
     pub(in crate::replica::lifecycle::membership) fn tick(
         &mut self,
         discovery: &SeedDiscovery,
@@ -196,10 +216,13 @@ impl JoinFilter {
             }
         }
 
-        // A server with data from a backup may have polled this server earlier, and then bootstrapped its cluster without it. This server may join that cluster although it is not in its member list.
+        // A server with data from a backup may have polled this server earlier, and then
+        // bootstrapped its cluster without it. This server may join that cluster although it is not
+        // in its member list.
         let is_awaited_restore = !self.confirm_joins && self.restored_origin == Some(member.origin);
         let is_invited = is_listed || is_awaited_restore || !self.needs_listing(discovery);
-        // Remember the sender as the member through which to join. A sender without a leader may be partitioned from its cluster, so it must not replace an earlier sender that has one.
+        // Remember the sender as the member through which to join. A sender without a leader may be
+        // partitioned from its cluster, so it must not replace an earlier sender that has one.
         if is_invited
             && (member.has_leader || !self.inviter().is_some_and(ServerDescription::has_leader))
         {
@@ -207,7 +230,10 @@ impl JoinFilter {
         }
     }
 
-    /// Returns whether the cluster of `member` expects this server, because its member list has this server's name and address. A member that has no log entry yet sends an empty list. In that case it is enough that its cluster has dialed this server, since a cluster dials only its members.
+    /// Returns whether the cluster of `member` expects this server, because its member list has
+    /// this server's name and address. A member that has no log entry yet sends an empty list. In
+    /// that case it is enough that its cluster has dialed this server, since a cluster dials only
+    /// its members.
     fn is_listed_by(&self, member: &JoinedState, address_book: &AddressBook) -> bool {
         if member.members.is_empty() {
             return self.dialers.contains(&member.cluster);
@@ -218,12 +244,16 @@ impl JoinFilter {
             .any(|listed| listed.name == self.own.name && self.is_own_addr(listed, address_book))
     }
 
-    /// Returns the member that has most recently polled this server, among those whose cluster this server may join.
+    /// Returns the member that has most recently polled this server, among those whose cluster this
+    /// server may join.
     pub(in crate::replica::lifecycle::membership) fn inviter(&self) -> Option<&ServerDescription> {
         self.inviter.as_ref().map(|(inviter, _)| inviter)
     }
 
-    /// Returns why this server must not create its own cluster yet: an existing cluster uses its address, or it is still listening for such a cluster (`Unknown`). The server may be a member that has lost its disk. Always returns `None` unless this server would bootstrap without seeds.
+    /// Returns why this server must not create its own cluster yet: an existing cluster uses its
+    /// address, or it is still listening for such a cluster (`Unknown`). The server may be a member
+    /// that has lost its disk. Always returns `None` unless this server would bootstrap without
+    /// seeds.
     pub(super) fn claim(&self, discovery: &SeedDiscovery, now_ms: u64) -> Option<AddressClaim> {
         if !self.bootstraps_without_seeds(discovery) {
             return None;
@@ -244,7 +274,9 @@ impl JoinFilter {
         address_book: &mut AddressBook,
         now_ms: u64,
     ) -> bool {
-        // Record the response before the cluster's voters are compared with this server's configured initial members. A voter may advertise another address than the configured one, and its response from the configured address then identifies it.
+        // Record the response before the cluster's voters are compared with this server's
+        // configured initial members. A voter may advertise another address than the configured
+        // one, and its response from the configured address then identifies it.
         self.seed_responses.insert(from.to_owned(), (server.clone(), None));
         let mismatch = match server.as_member() {
             _ if !server.matches_cluster_name(&self.cluster_name) => ClusterMismatch::OtherName,
@@ -285,7 +317,9 @@ impl JoinFilter {
         address_book: &AddressBook,
     ) -> Option<ClusterMismatch> {
         let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter));
-        // A cluster reserves a member entry for each initial member that has not started yet. Such an entry with this server's name is no name conflict, because the leader assigns it to this server when it joins.
+        // A cluster reserves a member entry for each initial member that has not started yet. Such
+        // an entry with this server's name is no name conflict, because the leader assigns it to
+        // this server when it joins.
         let is_name_free =
             members.iter().all(|member| member.is_reservation || member.name != self.own.name);
         let names_all = voters.iter().all(|voter| self.addrs_of(&voter.name).next().is_some());
@@ -298,7 +332,10 @@ impl JoinFilter {
             return None;
         }
 
-        // Decide whether this is the cluster that the server is configured to join. If so, the server waits to be added (`Unlisted`); if not, it may bootstrap its own cluster (`Unrelated`). Two spellings of one address must never cause a second cluster. So while a DNS lookup is pending or has failed, assume that the addresses match.
+        // Decide whether this is the cluster that the server is configured to join. If so, the
+        // server waits to be added (`Unlisted`); if not, it may bootstrap its own cluster
+        // (`Unrelated`). Two spellings of one address must never cause a second cluster. So while a
+        // DNS lookup is pending or has failed, assume that the addresses match.
         let is_pending = self.addrs_to_resolve(members).any(|addr| address_book.is_pending(&addr));
         let may_be_listed = voters.iter().filter(|voter| {
             self.lists(voter, *cluster, address_book)

@@ -48,7 +48,9 @@ impl ClusterLossTimer {
     }
 }
 
-/// Returns why this server, which has joined `cluster`, has not received any data from a leader yet. The reason is logged for the operator: for example, the cluster has no leader, is full, or has rejected this server. Returns `None` if the server has data or a leader, or cannot tell yet.
+/// Returns why this server, which has joined `cluster`, has not received any data from a leader
+/// yet. The reason is logged for the operator: for example, the cluster has no leader, is full, or
+/// has rejected this server. Returns `None` if the server has data or a leader, or cannot tell yet.
 pub(in crate::replica::lifecycle::membership) fn waiting_reason<R>(
     cluster: ClusterId,
     discovery: &SeedDiscovery,
@@ -89,14 +91,20 @@ fn is_blank_and_leaderless(raft: &Raft) -> bool {
     is_blank(raft) && leader.is_none()
 }
 
-/// Returns whether all data of `cluster` appears to be gone, so that a member without data should stop waiting for it.
+/// Returns whether all data of `cluster` appears to be gone, so that a member without data should
+/// stop waiting for it.
 ///
-/// No responding seed may have that data. Since an unreachable server might still have it, one of two things must hold as well. Either all seeds respond, and those in `cluster` find no data at their own seeds. Or a seed has a leader in another cluster, or is about to create one from a backup.
+/// No responding seed may have that data. Since an unreachable server might still have it, one of
+/// two things must hold as well. Either all seeds respond, and those in `cluster` find no data at
+/// their own seeds. Or a seed has a leader in another cluster, or is about to create one from a
+/// backup.
 pub(in crate::replica::lifecycle::membership) fn is_lost(
     cluster: ClusterId,
     discovery: &SeedDiscovery,
 ) -> bool {
-    // A seed that was restored from a backup suggests that the operator is replacing the lost cluster. But that seed may reach a surviving member that this server cannot. So it counts only if all of its own seeds respond, and none of them has the old cluster's data.
+    // A seed that was restored from a backup suggests that the operator is replacing the lost
+    // cluster. But that seed may reach a surviving member that this server cannot. So it counts
+    // only if all of its own seeds respond, and none of them has the old cluster's data.
     let is_successor = |seed: &ServerDescription| match seed.as_searching() {
         Some(search) => {
             search.copy.is_some()

@@ -22,7 +22,8 @@ const REQUEST_TIMEOUT_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(in crate::replica::lifecycle::membership) struct StatePoller {
     peers: BTreeMap<String, PolledServer>,
-    /// Until this time, servers are polled at the shorter `BUSY_INTERVAL_MS`. It is extended whenever a response changes, so that the Paxos rounds of a bootstrap proceed quickly.
+    /// Until this time, servers are polled at the shorter `BUSY_INTERVAL_MS`. It is extended
+    /// whenever a response changes, so that the Paxos rounds of a bootstrap proceed quickly.
     busy_until_ms: u64,
 }
 
@@ -30,11 +31,14 @@ pub(in crate::replica::lifecycle::membership) struct StatePoller {
 #[derive(Debug, Default)]
 struct PolledServer {
     requested_ms: Option<u64>,
-    /// An exchange with the server has succeeded or failed since the last request was sent. Until then, the next request waits for `REQUEST_TIMEOUT_MS` instead of the polling interval.
+    /// An exchange with the server has succeeded or failed since the last request was sent. Until
+    /// then, the next request waits for `REQUEST_TIMEOUT_MS` instead of the polling interval.
     has_ended: bool,
-    /// A response has arrived since the last request was sent. If none has by the next request, the stored response is discarded, and the server counts as unreachable.
+    /// A response has arrived since the last request was sent. If none has by the next request, the
+    /// stored response is discarded, and the server counts as unreachable.
     has_responded: bool,
-    /// The time of the request before the last one. The stored response answers one of those two requests, so it is no older than this.
+    /// The time of the request before the last one. The stored response answers one of those two
+    /// requests, so it is no older than this.
     previous_request_ms: Option<u64>,
     response: Option<DiscoveryReply>,
 }
@@ -53,7 +57,10 @@ impl StatePoller {
             let peer = self.peers.entry((*addr).clone()).or_default();
             let pause_ms = match (peer.has_ended, peer.has_responded) {
                 (false, _) => REQUEST_TIMEOUT_MS,
-                // An exchange has failed, but it may have been a gossip exchange with the same address, which some servers reject until they have a cluster. The response to this poll may still arrive. So wait the full interval: sending the next request would discard the stored response, and make the server count as unreachable.
+                // An exchange has failed, but it may have been a gossip exchange with the same
+                // address, which some servers reject until they have a cluster. The response to
+                // this poll may still arrive. So wait the full interval: sending the next request
+                // would discard the stored response, and make the server count as unreachable.
                 (true, false) if peer.response.is_some() => INTERVAL_MS,
                 (true, _) if now_ms < self.busy_until_ms => BUSY_INTERVAL_MS,
                 (true, _) => INTERVAL_MS,
@@ -129,7 +136,8 @@ impl StatePoller {
             .is_some_and(|peer| peer.has_ended || peer.previous_request_ms.is_some())
     }
 
-    /// Returns whether all stored responses answer requests that were sent after `since_ms`. A caller uses this to confirm an observation from that time with fresh responses.
+    /// Returns whether all stored responses answer requests that were sent after `since_ms`. A
+    /// caller uses this to confirm an observation from that time with fresh responses.
     pub(in crate::replica::lifecycle::membership) fn is_newer_than(&self, since_ms: u64) -> bool {
         self.peers
             .values()

@@ -35,7 +35,8 @@ const TICK_MS: u64 = 100;
 const FAULTS_MS: u64 = 30_000;
 /// The time by which all servers must have a cluster.
 const END_MS: u64 = FAULTS_MS + 60_000;
-/// An arbitrary nonzero hash that identifies the backup from which all restored servers in this simulation come.
+/// An arbitrary nonzero hash that identifies the backup from which all restored servers in this
+/// simulation come.
 const ORIGIN: u64 = 7;
 
 /// One simulated server.
@@ -337,7 +338,8 @@ impl BootstrapRun {
     }
 
     fn store(&mut self, process @ (at, _): JoinerProcess, acceptor: AcceptorState) {
-        // Paxos is most at risk while only some servers have accepted a proposal. Randomly timed faults would rarely hit that short window, so inject a partition when a server accepts.
+        // Paxos is most at risk while only some servers have accepted a proposal. Randomly timed
+        // faults would rarely hit that short window, so inject a partition when a server accepts.
         if acceptor.accepted == acceptor.promised && self.prng.below(2) == 0 {
             self.isolate(at);
         }
@@ -369,7 +371,9 @@ impl BootstrapRun {
                     .as_ref()
                     .filter(|choice| choice.initial_configuration.is_some())
             });
-            // Report the backup's hash if the cluster was created from the backup, even if this server started empty. The simulation has no Raft, but a real leader would have replicated the restored data to it.
+            // Report the backup's hash if the cluster was created from the backup, even if this
+            // server started empty. The simulation has no Raft, but a real leader would have
+            // replicated the restored data to it.
             let origin = holders
                 .filter(|choice| choice.cluster == found.cluster)
                 .map(|_| ORIGIN)
@@ -454,7 +458,9 @@ pub fn expected_and_spare_servers_bootstrap_one_cluster() {
 
 pub fn restored_and_empty_servers_bootstrap_one_cluster_with_one_state() {
     for seed in 0..RANDOM_SEEDS {
-        // The first server is restored from a backup, and every other server has it as a seed. If most servers are empty and never reach it, they may rightly create an empty cluster, which would fail this test. So in that case restore all servers.
+        // The first server is restored from a backup, and every other server has it as a seed. If
+        // most servers are empty and never reach it, they may rightly create an empty cluster,
+        // which would fail this test. So in that case restore all servers.
         let mut run = if seed % 2 == 0 { listed(seed / 2) } else { expected(seed / 2) }.restored();
         let empty = run.servers.iter().filter(|server| server.copy.is_none()).count();
         if empty > run.servers.len() / 2 {

@@ -73,7 +73,10 @@ impl ClusterSearch {
             copy.state = Some(state);
             self.hasher = None;
 
-            // If the restored store has access control, only seeds may become initial members without data of their own. This cannot be set before the store is loaded. It is early enough here, because this server starts no Paxos ballot before it has hashed the store.
+            // If the restored store has access control, only seeds may become initial members
+            // without data of their own. This cannot be set before the store is loaded. It is early
+            // enough here, because this server starts no Paxos ballot before it has hashed the
+            // store.
             self.paxos.settings.admits_only_seeds =
                 store.auth().is_enabled() && !config.settings.membership.open_joins;
         }
@@ -135,19 +138,23 @@ impl ClusterSearch {
         self.lacks_restore_quorum = matches!(reason, ClusterWaitReason::RestoredMinority { .. })
             && cx.now_ms >= self.since_ms + wait_ms;
 
-        // This server is only listening briefly for an existing cluster, and will probably create its own afterwards. Clients may call as soon as the port is open, so queue their requests instead of rejecting them.
+        // This server is only listening briefly for an existing cluster, and will probably create
+        // its own afterwards. Clients may call as soon as the port is open, so queue their requests
+        // instead of rejecting them.
         if reason == ClusterWaitReason::Listening {
             cx.effects.push(MembershipEffect::HoldRequests);
         }
 
         let warning_delay_ms = match reason {
-            // The data directory forbids a bootstrap, and there is no seed that could report a cluster to join. The wait will not end soon, so log the reason at once.
+            // The data directory forbids a bootstrap, and there is no seed that could report a
+            // cluster to join. The wait will not end soon, so log the reason at once.
             _ if self.paxos.settings.bootstrap_ban.as_ref() == Some(&reason)
                 && !discovery.has_seeds() =>
             {
                 0
             }
-            // The Paxos proposer waits up to `wait_ms` for absent servers before it creates the cluster without them. That is normal, so warn only after that time.
+            // The Paxos proposer waits up to `wait_ms` for absent servers before it creates the
+            // cluster without them. That is normal, so warn only after that time.
             ClusterWaitReason::BallotPending => wait_ms + WARNING_DELAY_MS,
             _ => WARNING_DELAY_MS,
         };
@@ -170,7 +177,9 @@ impl ClusterSearch {
             .gossip
             .members()
             .filter(|server| server.state == GossipState::Alive && server.cluster.is_none());
-        // A server without seeds joins the cluster of a member that has polled it only if that cluster has a leader. A leaderless cluster may have lost all its data. Only seeds could reveal that, so this server would wait for the data forever.
+        // A server without seeds joins the cluster of a member that has polled it only if that
+        // cluster has a leader. A leaderless cluster may have lost all its data. Only seeds could
+        // reveal that, so this server would wait for the data forever.
         let inviter =
             join_filter.inviter().filter(|inviter| inviter.has_leader() || discovery.has_seeds());
 
@@ -253,7 +262,8 @@ fn bootstrap_settings(
         admits_only_seeds: false,
         restore_quorum: config.start.restored.is_some().then_some(restore_quorum),
         reservations,
-        // A restore has already written a random cluster id to disk, which no other server has seen. Propose that id for the new cluster. A server without data uses a fresh one.
+        // A restore has already written a random cluster id to disk, which no other server has
+        // seen. Propose that id for the new cluster. A server without data uses a fresh one.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
         wait_ms: ABSENT_SERVERS_WAIT_MS + restored.load_ms(),
         seed: prng.next_u64(),

@@ -229,7 +229,9 @@ fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> Me
     let target =
         with_learner(view, NodeId(request.node), &request.member(), Some(latest_format), &urls)?;
 
-    // Only one member at a time may replace its corrupt data. Such a member rejoins under a new id, so it appears as a learner that has the name of another member. A learner that has been silent for too long no longer blocks the others.
+    // Only one member at a time may replace its corrupt data. Such a member rejoins under a new id,
+    // so it appears as a learner that has the name of another member. A learner that has been
+    // silent for too long no longer blocks the others.
     let is_healing = |other: &NodeId| {
         view.name(*other) != name
             && view.silent_ms(*other) < HEALING_SILENCE_MS
@@ -244,15 +246,21 @@ fn heal(view: &MembershipView<'_>, request: &HealRequest, copy_bytes: u64) -> Me
     })
 }
 
-/// Returns whether a server that asks to replace its corrupt data may be running on a copy of a member's data directory. Admitting such a server would evict the original member, which has the same name.
+/// Returns whether a server that asks to replace its corrupt data may be running on a copy of a
+/// member's data directory. Admitting such a server would evict the original member, which has the
+/// same name.
 fn may_be_copy(view: &MembershipView<'_>, request: &HealRequest) -> bool {
     if view.lists_addr(&request.peer_addr) {
         false
     } else if request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old))) {
-        // The requester's old node id is still a member, but the cluster lists it at another address. Trust the requester only if its own files record its current address. It is then the original, and a server on a copied directory may have changed the cluster's record.
+        // The requester's old node id is still a member, but the cluster lists it at another
+        // address. Trust the requester only if its own files record its current address. It is then
+        // the original, and a server on a copied directory may have changed the cluster's record.
         !request.is_at_listed_addr
     } else {
-        // The requester's old node id is not a member any more, and the cluster keeps no address of a member that it removed as dead. Treat the requester as a copy only if its own files record another address, or if it would replace a member that has its name.
+        // The requester's old node id is not a member any more, and the cluster keeps no address of
+        // a member that it removed as dead. Treat the requester as a copy only if its own files
+        // record another address, or if it would replace a member that has its name.
         request.is_at_other_addr
             || view.members_with_name(&request.name, NodeId(request.node)).next().is_some()
     }
@@ -279,14 +287,19 @@ fn check_expected(
     }
 }
 
-/// Returns whether the node `id` is a member, or was removed only because it was unreachable for `dead-server-timeout-ms`. Its server may rejoin to replace corrupt data, even while access control keeps unknown servers out.
+/// Returns whether the node `id` is a member, or was removed only because it was unreachable for
+/// `dead-server-timeout-ms`. Its server may rejoin to replace corrupt data, even while access
+/// control keeps unknown servers out.
 fn may_return(configuration: &Configuration, id: NodeId) -> bool {
     configuration.contains(id) || configuration.member_list.was_removed_for_timeout(id)
 }
 
-/// Returns the configuration with `id` as a new learner, which replaces any learners with the same name.
+/// Returns the configuration with `id` as a new learner, which replaces any learners with the same
+/// name.
 ///
-/// Fails if the server was removed, if its release or its latest store format `latest_format` is too old, or if a live member has its name. Also fails if one of its peer `urls` belongs to a member that `MemberRemove` has removed, and has not been added again.
+/// Fails if the server was removed, if its release or its latest store format `latest_format` is
+/// too old, or if a live member has its name. Also fails if one of its peer `urls` belongs to a
+/// member that `MemberRemove` has removed, and has not been added again.
 fn with_learner(
     view: &MembershipView<'_>,
     id: NodeId,
@@ -320,7 +333,9 @@ fn with_learner(
         .filter_map(|old| target.member_list.entry_of(*old))
         .find(|entry| entry.is_learner);
 
-    // After `etcdctl member update`, a server may keep advertising its old URLs, and only its entry in the member list has the new ones. If it rejoins under a new id because of corrupt data, carry that entry over, so that the update is not lost.
+    // After `etcdctl member update`, a server may keep advertising its old URLs, and only its entry
+    // in the member list has the new ones. If it rejoins under a new id because of corrupt data,
+    // carry that entry over, so that the update is not lost.
     let mut member_entries =
         view.members_with_name(&member.name, id).filter_map(|old| target.member_list.entry_of(old));
     let moved =
@@ -335,7 +350,9 @@ fn with_learner(
         target.remove(old);
     }
     take_reservation(view, id, member, &mut target);
-    // `MemberRemove` bans the URLs of a removed member from joining, and `MemberAdd` lifts the ban. Lift it here too, because `MemberAdd` may have been given another spelling of the same address.
+    // `MemberRemove` bans the URLs of a removed member from joining, and `MemberAdd` lifts the ban.
+    // Lift it here too, because `MemberAdd` may have been given another spelling of the same
+    // address.
     target.member_list.unban(urls);
     if target.member_list.entry_of(id).is_none() {
         target.member_list.entries.extend(inherited);
@@ -463,7 +480,9 @@ fn demote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
     Ok(MembershipProposal { target, reason: format!("{} {cause}", view.name(id)) })
 }
 
-/// Checks that the member `id` can be removed or demoted. At least `min_voters` voters must remain, and a majority must be responsive and up to date both before and after the change. `id` must not be this server, because a leader transfers leadership first.
+/// Checks that the member `id` can be removed or demoted. At least `min_voters` voters must remain,
+/// and a majority must be responsive and up to date both before and after the change. `id` must not
+/// be this server, because a leader transfers leadership first.
 fn check_can_lose(
     view: &MembershipView<'_>,
     id: NodeId,
@@ -496,7 +515,8 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
         ) => {
             return remove_and_promote(view, id).unwrap_or(Err(rejection));
         }
-        // A removal normally waits until a majority of the voters is responsive and up to date. Removing a dead or unneeded learner does not change the quorum, so it need not wait.
+        // A removal normally waits until a majority of the voters is responsive and up to date.
+        // Removing a dead or unneeded learner does not change the quorum, so it need not wait.
         (
             Err(MembershipRejection::Unhealthy),
             RemovalCause::Dead | RemovalCause::OldMemberReturned,
@@ -522,7 +542,9 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
         }
         RemovalCause::OldMemberReturned => format!("{name} has returned with its data"),
         RemovalCause::RemovedByApi => {
-            // A tool may empty the directory of a running member after `MemberRemove`, and a supervisor may then restart it. Ban its peer URLs from joining, or it would come back as a new server.
+            // A tool may empty the directory of a running member after `MemberRemove`, and a
+            // supervisor may then restart it. Ban its peer URLs from joining, or it would come back
+            // as a new server.
             let barred = if view.may_be_alive(id) { view.urls_of(id) } else { Vec::new() };
             target.member_list.record_api_removal(id, &barred);
             format!("{name} is removed")
@@ -531,7 +553,9 @@ fn remove(view: &MembershipView<'_>, id: NodeId, cause: RemovalCause) -> Members
     Ok(MembershipProposal { target, reason })
 }
 
-/// Returns an unreachable learner to promote while a voter leaves, if the remaining voters in `target` are an even number below `min_voters`. The promotion costs nothing: three voters need the same quorum as two. That member can then help to elect a leader as soon as it returns.
+/// Returns an unreachable learner to promote while a voter leaves, if the remaining voters in
+/// `target` are an even number below `min_voters`. The promotion costs nothing: three voters need
+/// the same quorum as two. That member can then help to elect a leader as soon as it returns.
 fn dead_learner_to_promote(view: &MembershipView<'_>, target: &Configuration) -> Option<NodeId> {
     let voters = target.voters.len();
     if voters % 2 == 1
@@ -540,7 +564,8 @@ fn dead_learner_to_promote(view: &MembershipView<'_>, target: &Configuration) ->
     {
         return None;
     } else if view.promotable_learners().any(|id| view.may_be_alive(id)) {
-        // Do not promote an unreachable learner while a live one exists. The leader promotes the live one automatically once it has caught up.
+        // Do not promote an unreachable learner while a live one exists. The leader promotes the
+        // live one automatically once it has caught up.
         return None;
     }
     view.promotable_learners()

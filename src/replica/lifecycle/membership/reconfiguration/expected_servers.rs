@@ -27,7 +27,9 @@ use super::view::{JoinGate, MembershipView};
 use crate::types::{ClusterMember, NodeId};
 
 impl MembershipView<'_> {
-    /// Returns the addresses that need a DNS lookup before the leader rejects a joining server as unknown under access control. The lookup may show that the server's address is another spelling of the address of a member, a reserved entry or a seed.
+    /// Returns the addresses that need a DNS lookup before the leader rejects a joining server as
+    /// unknown under access control. The lookup may show that the server's address is another
+    /// spelling of the address of a member, a reserved entry or a seed.
     pub(in crate::replica::lifecycle::membership) fn addrs_to_expect(
         &self,
         id: NodeId,

@@ -82,7 +82,9 @@ impl MembershipView<'_> {
             )
     }
 
-    /// Returns the members that run with the setting `non-voter`, but that the member list does not mark as learners yet. The leader must record that mark, or a later leader that has not heard from such a member could promote it.
+    /// Returns the members that run with the setting `non-voter`, but that the member list does not
+    /// mark as learners yet. The leader must record that mark, or a later leader that has not heard
+    /// from such a member could promote it.
     fn unmarked_non_voters(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { members, member_list, .. } = self.configuration;
         let is_due = |id: &NodeId| self.is_non_voter(*id) && !member_list.awaits_promotion(*id);
@@ -100,7 +102,9 @@ impl MembershipView<'_> {
 
     /// Returns the addresses that need a DNS lookup before the leader's next membership decisions.
     ///
-    /// The leader compares a joining server's address with those that `MemberAdd` has reserved, and with those that may join under access control. It also compares a dead non-voter's address with its own seeds, because a non-voter among the seeds is never removed as dead.
+    /// The leader compares a joining server's address with those that `MemberAdd` has reserved, and
+    /// with those that may join under access control. It also compares a dead non-voter's address
+    /// with its own seeds, because a non-voter among the seeds is never removed as dead.
     pub(crate) fn addrs_to_resolve(&self) -> BTreeSet<String> {
         let Configuration { members, member_list, .. } = self.configuration;
         let dead = members
@@ -144,7 +148,9 @@ impl MembershipView<'_> {
             .collect()
     }
 
-    /// Returns the servers that may not join, because access control is on and the leader knows neither their names nor their addresses. The leader announces them, so that they can tell the operator why they wait.
+    /// Returns the servers that may not join, because access control is on and the leader knows
+    /// neither their names nor their addresses. The leader announces them, so that they can tell
+    /// the operator why they wait.
     pub(in crate::replica::lifecycle::membership) fn unexpected_servers(
         &self,
     ) -> impl Iterator<Item = NodeId> {
@@ -154,15 +160,21 @@ impl MembershipView<'_> {
         self.non_members().filter(is_unexpected).map(|server| server.id).take(MAX_MEMBERS)
     }
 
-    /// Returns whether the learner `id` should be removed because it is no longer needed. It joined to replace a member with the same name, but has stopped responding, and that member is replicating the log again.
+    /// Returns whether the learner `id` should be removed because it is no longer needed. It joined
+    /// to replace a member with the same name, but has stopped responding, and that member is
+    /// replicating the log again.
     fn is_abandoned(&self, id: NodeId) -> bool {
         self.silent_ms(id) >= HEALING_SILENCE_MS
             && self.members_with_name(self.name(id), id).any(|old| self.keeps_up(old))
     }
 
-    /// Returns the members that must still respond before this leader, which has itself moved to a new address, may record the members' new addresses.
+    /// Returns the members that must still respond before this leader, which has itself moved to a
+    /// new address, may record the members' new addresses.
     ///
-    /// The leader and its followers may all run on copies of another cluster's data directories. Such a server does not dial the addresses in its configuration until its own new address is recorded there. If that happened while a member still had its old address, the copies would dial the original cluster after a restart.
+    /// The leader and its followers may all run on copies of another cluster's data directories.
+    /// Such a server does not dial the addresses in its configuration until its own new address is
+    /// recorded there. If that happened while a member still had its old address, the copies would
+    /// dial the original cluster after a restart.
     fn members_blocking_move(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { voters, learners, .. } = self.configuration;
         let is_moving = |id: &NodeId| {
@@ -171,15 +183,21 @@ impl MembershipView<'_> {
                 .is_some_and(|server| self.policy.is_moving(server, self.configuration))
         };
         let may_be_copy = is_moving(&self.local);
-        // Wait for the learners only if every voter has moved. A voter that is still at its recorded address does not run on a copied data directory. It proves that this is the original cluster, so a dead learner need not delay recording the new addresses.
+        // Wait for the learners only if every voter has moved. A voter that is still at its
+        // recorded address does not run on a copied data directory. It proves that this is the
+        // original cluster, so a dead learner need not delay recording the new addresses.
         let awaits_learners = voters.iter().all(is_moving);
         let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
         members.copied().filter(move |id| may_be_copy && self.confirmed_gossip_entry(*id).is_none())
     }
 
-    /// Returns what gossip reports about a member, if the leader may record the address in that report in the Raft configuration. The member must be alive and, with `confirm-moves`, must be replicating this leader's log.
+    /// Returns what gossip reports about a member, if the leader may record the address in that
+    /// report in the Raft configuration. The member must be alive and, with `confirm-moves`, must
+    /// be replicating this leader's log.
     fn confirmed_gossip_entry(&self, id: NodeId) -> Option<&gossip::GossipMember> {
-        // With `confirm-moves`, the server must also have stored entries from this leader and have responded recently. A server on an outdated copy of the member's data directory cannot do that, so its address is not recorded.
+        // With `confirm-moves`, the server must also have stored entries from this leader and have
+        // responded recently. A server on an outdated copy of the member's data directory cannot do
+        // that, so its address is not recorded.
         let is_confirmed = !self.policy.confirm_moves || self.keeps_up(id);
         self.gossip
             .get(&id)
@@ -189,7 +207,10 @@ impl MembershipView<'_> {
 
     /// Returns the change that records the new addresses of all members that have moved.
     ///
-    /// All addresses must change in one log entry, because these servers may run on copies of another cluster's data directories. A server dials all members once its own new address is recorded. If the other addresses were still the old ones, it would reach the original cluster after a restart.
+    /// All addresses must change in one log entry, because these servers may run on copies of
+    /// another cluster's data directories. A server dials all members once its own new address is
+    /// recorded. If the other addresses were still the old ones, it would reach the original
+    /// cluster after a restart.
     fn address_change(&self) -> Option<MembershipProposal> {
         let mut moved = Vec::new();
         let mut names = Vec::new();

@@ -12,25 +12,34 @@
 use super::view::MembershipView;
 use crate::types::{Configuration, NodeId};
 
-/// States whether a member is a standby: a non-voter whose address is among the leader's configured seeds. The leader does not remove a standby as dead, however long it is unreachable. Later variants are stronger reasons to keep a dead member.
+/// States whether a member is a standby: a non-voter whose address is among the leader's configured
+/// seeds. The leader does not remove a standby as dead, however long it is unreachable. Later
+/// variants are stronger reasons to keep a dead member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::replica::lifecycle::membership) enum StandbyStatus {
     No,
-    /// A DNS lookup has failed, so it is unknown whether this non-voter is one of the leader's seeds. If it is dead, it stays a member until a full cluster needs its place.
+    /// A DNS lookup has failed, so it is unknown whether this non-voter is one of the leader's
+    /// seeds. If it is dead, it stays a member until a full cluster needs its place.
     LookupFailed,
-    /// A DNS lookup that will show whether this non-voter is one of the leader's seeds is still running. The leader does not remove it meanwhile.
+    /// A DNS lookup that will show whether this non-voter is one of the leader's seeds is still
+    /// running. The leader does not remove it meanwhile.
     LookupPending,
     Yes,
 }
 
 impl MembershipView<'_> {
-    /// Returns whether the member `id` is a standby: a non-voter whose address is among this leader's configured seeds. A standby is kept for disaster recovery, so it is not removed when it is dead.
+    /// Returns whether the member `id` is a standby: a non-voter whose address is among this
+    /// leader's configured seeds. A standby is kept for disaster recovery, so it is not removed
+    /// when it is dead.
     pub(super) fn standby_status(&self, id: NodeId) -> StandbyStatus {
         let Configuration { members, member_list, .. } = self.configuration;
         let addr = &members[&id].peer_addr;
         let address_book = self.addresses;
 
-        // Do not keep a dead non-voter if another member now replicates the log at its address. Exclude the non-voter itself from that check. `keeps_up` allows a silence of three election timeouts, which can exceed `dead-server-timeout-ms`, so a member can pass it while its removal is due.
+        // Do not keep a dead non-voter if another member now replicates the log at its address.
+        // Exclude the non-voter itself from that check. `keeps_up` allows a silence of three
+        // election timeouts, which can exceed `dead-server-timeout-ms`, so a member can pass it
+        // while its removal is due.
         let mut others = members.iter().filter(|(other, _)| **other != id);
         let is_replaced =
             others.any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
@@ -53,9 +62,12 @@ impl MembershipView<'_> {
         self.seeds.iter().map(compare).max().unwrap_or(StandbyStatus::No)
     }
 
-    /// Returns a dead non-voter that a cluster at its member limit may remove to admit a new server.
+    /// Returns a dead non-voter that a cluster at its member limit may remove to admit a new
+    /// server.
     ///
-    /// The leader keeps dead non-voters that are among its seeds, and also those for which a failed DNS lookup leaves that unknown. This picks the one of the second kind that has been dead longest.
+    /// The leader keeps dead non-voters that are among its seeds, and also those for which a failed
+    /// DNS lookup leaves that unknown. This picks the one of the second kind that has been dead
+    /// longest.
     pub(super) fn dispensable_non_voter(&self) -> Option<NodeId> {
         let learners = self.configuration.learners.iter().copied();
         learners

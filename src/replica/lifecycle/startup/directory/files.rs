@@ -91,13 +91,22 @@ pub struct EtcdFiles {
     /// A checksum of etcd's keys in the high 32 bits, and a checksum of its log in the low 32 bits.
     /// A half is 0 if that part is missing.
     pub fingerprint: u64,
-    /// etcd's log was modified after the `identity` file [at the top of the data directory](crate::replica::lifecycle::startup::MemberDir::DataDir), which mökv 0.3.0 touches at each start. So etcd's files are newer than the last start of that release, which cannot have imported them.
+    /// etcd's log was modified after the `identity` file [at the top of the data
+    /// directory](crate::replica::lifecycle::startup::MemberDir::DataDir), which mökv 0.3.0 touches
+    /// at each start. So etcd's files are newer than the last start of that release, which cannot
+    /// have imported them.
     pub is_newer: bool,
-    /// mökv 0.3.0 may have been the last release to start here, and may have run on its own data without importing etcd's files. A start then cannot assume that those files should replace that data.
+    /// mökv 0.3.0 may have been the last release to start here, and may have run on its own data
+    /// without importing etcd's files. A start then cannot assume that those files should replace
+    /// that data.
     ///
-    /// Only later releases write the `log-end` file. So this is set if the top of the data directory has none that is as new as its `identity` file, or if the modification times were lost.
+    /// Only later releases write the `log-end` file. So this is set if the top of the data
+    /// directory has none that is as new as its `identity` file, or if the modification times were
+    /// lost.
     pub may_be_ignored: bool,
-    /// etcd keeps its log in a separate `--wal-dir`. The checksum that a restore or mökv 0.4.0 recorded for etcd's files does not cover such a log, so the check for later writes by etcd must then skip the log.
+    /// etcd keeps its log in a separate `--wal-dir`. The checksum that a restore or mökv 0.4.0
+    /// recorded for etcd's files does not cover such a log, so the check for later writes by etcd
+    /// must then skip the log.
     pub has_external_wal: bool,
 }
 
@@ -122,11 +131,13 @@ pub type SnapshotPartStream = Box<dyn Iterator<Item = Result<SnapshotPart, Boxed
 pub struct RestoreInput {
     /// The keys, leases and users.
     pub parts: SnapshotPartStream,
-    /// A hash of the backup, by which restored servers recognize that they have the same one. It is never 0, which stands for a server that was not restored.
+    /// A hash of the backup, by which restored servers recognize that they have the same one. It is
+    /// never 0, which stands for a server that was not restored.
     pub origin: u64,
     /// The size of the backup.
     pub bytes: u64,
-    /// The number of voters that etcd's database lists, or 0 if the source lists none. The new cluster is bootstrapped once a majority of that many servers agrees.
+    /// The number of voters that etcd's database lists, or 0 if the source lists none. The new
+    /// cluster is bootstrapped once a majority of that many servers agrees.
     pub listed: usize,
     /// The other members of the cluster, as reserved member entries.
     pub others: Vec<MemberEntry>,
@@ -135,7 +146,9 @@ pub struct RestoreInput {
 }
 
 impl EtcdMember {
-    /// Records a server that has contacted this one as another member, so that this server asks it whether the cluster has migrated from etcd to mökv. Does so only if `requester` has a leader, and etcd's database names no other member to ask.
+    /// Records a server that has contacted this one as another member, so that this server asks it
+    /// whether the cluster has migrated from etcd to mökv. Does so only if `requester` has a
+    /// leader, and etcd's database names no other member to ask.
     pub(in crate::replica::lifecycle::startup) fn record_requester(
         &mut self,
         requester: ServerDescription,
@@ -152,10 +165,14 @@ impl EtcdFiles {
         self.fingerprint >> 32 != 0
     }
 
-    /// Returns whether etcd has written nothing since the import, at which the checksums of its keys and of its log were saved as `recorded`. Each of the two must still have its checksum, or have been deleted.
+    /// Returns whether etcd has written nothing since the import, at which the checksums of its
+    /// keys and of its log were saved as `recorded`. Each of the two must still have its checksum,
+    /// or have been deleted.
     pub(super) fn is_unchanged(self, recorded: u64) -> bool {
         let halves = [u64::from(u32::MAX), !u64::from(u32::MAX)];
-        // The low 32 bits of a fingerprint are the checksum of etcd's log. Compare only the checksum of the keys if the log is in a separate `--wal-dir` and no checksum was recorded for it.
+        // The low 32 bits of a fingerprint are the checksum of etcd's log. Compare only the
+        // checksum of the keys if the log is in a separate `--wal-dir` and no checksum was recorded
+        // for it.
         let skips_log = self.has_external_wal && recorded as u32 == 0;
         let first_half = usize::from(skips_log);
 

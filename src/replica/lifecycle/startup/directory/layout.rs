@@ -61,7 +61,8 @@ pub(in crate::replica::lifecycle::startup) const REMOVED_BY_API: &str = "member/
 /// Marker file: the restore by `etcdutl` was imported. A second restore replaces the folder and so
 /// deletes this marker. That restore is thus recognized as new, even if it is of the same backup.
 pub(super) const RESTORE_IMPORTED: &str = "member/snap/imported";
-/// Marker file: mökv 0.3.0 has imported the snapshot that `etcdutl` restored into `member`, so it must not be imported again. Later releases invalidate this marker by writing text into it.
+/// Marker file: mökv 0.3.0 has imported the snapshot that `etcdutl` restored into `member`, so it
+/// must not be imported again. Later releases invalidate this marker by writing text into it.
 pub(in crate::replica::lifecycle::startup) const LEGACY_RESTORE_IMPORTED: &str = "member/imported";
 /// The guard file, which has the name of an etcd WAL segment but invalid contents. It stops etcd
 /// from starting on a directory whose current data belongs to mökv.
@@ -124,7 +125,9 @@ pub(in crate::replica::lifecycle::startup) enum QuarantineDir {
     /// The files are corrupt. The server with this id replaces them by copying the data from the
     /// other members.
     Corrupt(NodeId),
-    /// The server with this id restored these files from a backup, but the new cluster began with another member's data. The server copies that data from the leader, and keeps these files until it has caught up.
+    /// The server with this id restored these files from a backup, but the new cluster began with
+    /// another member's data. The server copies that data from the leader, and keeps these files
+    /// until it has caught up.
     Replaced(NodeId),
 }
 

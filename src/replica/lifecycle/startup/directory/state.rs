@@ -54,7 +54,9 @@ pub(in crate::replica::lifecycle::startup) enum DirState {
     Fenced(String),
     /// The marker file that describes the restored data cannot be parsed, for this reason.
     CorruptRestore(String),
-    /// The directory has data from a backup, and its server is not a member yet. `listed` is the number of voters that the backup's etcd database names, or 0 if it names none. `cluster_choice` is the cluster to enter, once the server has bootstrapped or found one.
+    /// The directory has data from a backup, and its server is not a member yet. `listed` is the
+    /// number of voters that the backup's etcd database names, or 0 if it names none.
+    /// `cluster_choice` is the cluster to enter, once the server has bootstrapped or found one.
     Restored {
         listed: usize,
         cluster_choice: Option<Box<BootstrappedCluster>>,
@@ -65,7 +67,9 @@ pub(in crate::replica::lifecycle::startup) enum DirState {
     Member(ClusterId),
     /// There is data, but its ids cannot be read.
     Unidentified,
-    /// The directory has held a member before, but its current server has no cluster. That server may join a cluster, but never bootstraps an empty one, which clients would take for the old one.
+    /// The directory has held a member before, but its current server has no cluster. That server
+    /// may join a cluster, but never bootstraps an empty one, which clients would take for the old
+    /// one.
     FormerMember,
     /// A server has started here, but has not entered a cluster.
     Searching,
@@ -82,7 +86,8 @@ pub struct DataDirScan {
     pub identity: Option<ServerIdentity>,
     /// The member directory has an identity, hard state, log or snapshot file.
     pub has_data: bool,
-    /// The directory has held a member before, whose files were moved aside. Its server must not bootstrap an empty cluster, which clients would take for the old one.
+    /// The directory has held a member before, whose files were moved aside. Its server must not
+    /// bootstrap an empty cluster, which clients would take for the old one.
     pub is_former_member: bool,
     pub(in crate::replica::lifecycle::startup) staged: StagingProgress,
     /// The quarantine directories whose data this member is copying again from the cluster. They
@@ -93,13 +98,16 @@ pub struct DataDirScan {
     /// The etcd member that has run on this directory. `None` once mökv has data here, other than a
     /// restore that has no cluster yet.
     pub(in crate::replica::lifecycle::startup) etcd_member: Option<EtcdMember>,
-    /// The etcd files in this directory have already been imported, so the start ignores them. Otherwise it must import them or fail.
+    /// The etcd files in this directory have already been imported, so the start ignores them.
+    /// Otherwise it must import them or fail.
     is_imported: bool,
     /// etcd's files are one folder too deep, in `member/member`.
     pub(in crate::replica::lifecycle::startup) is_misplaced: bool,
     /// Data of another program in the directory, which this server does not read.
     pub(in crate::replica::lifecycle::startup) foreign: Option<ForeignData>,
-    /// The seeds that an earlier start recorded because it was configured to join an existing cluster. They keep the server from bootstrapping if it restarts without those flags. `None` once a later start has found data.
+    /// The seeds that an earlier start recorded because it was configured to join an existing
+    /// cluster. They keep the server from bootstrapping if it restarts without those flags. `None`
+    /// once a later start has found data.
     pub(in crate::replica::lifecycle::startup) joining: Option<Vec<String>>,
     /// An earlier start has executed or rejected `force-new-cluster`, so the setting is ignored.
     pub(in crate::replica::lifecycle::startup) is_force_spent: bool,
@@ -114,11 +122,14 @@ pub struct DataDirScan {
 /// The files that show what release 0.3.0 has done in a directory. `legacy.rs` interprets them.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::replica::lifecycle::startup) struct LegacyTraces {
-    /// mökv 0.3.0 has already handled the snapshot that `etcdutl` restored here, by importing or by ignoring it. The snapshot must not be imported now.
+    /// mökv 0.3.0 has already handled the snapshot that `etcdutl` restored here, by importing or by
+    /// ignoring it. The snapshot must not be imported now.
     pub(in crate::replica::lifecycle::startup) has_imported: bool,
     /// Release 0.3.0 has begun a forced recovery, and has left its backup file behind.
     pub(in crate::replica::lifecycle::startup) has_forced_backup: bool,
-    /// A release after mökv 0.3.0 has run here, as shown by an `imported` or `log-end` file, which only those releases write. The start then does not ignore an `etcdutl` restore just because its files are older than the member's.
+    /// A release after mökv 0.3.0 has run here, as shown by an `imported` or `log-end` file, which
+    /// only those releases write. The start then does not ignore an `etcdutl` restore just because
+    /// its files are older than the member's.
     pub(in crate::replica::lifecycle::startup) is_upgraded: bool,
 }
 
@@ -189,16 +200,21 @@ impl DataDirScan {
         Ok(dir)
     }
 
-    /// Returns whether the etcd files in this directory have already been imported, and have not changed since. `record` is their checksum from the time of the import. `is_restore_imported` means that a marker file records the import of an `etcdutl` restore.
+    /// Returns whether the etcd files in this directory have already been imported, and have not
+    /// changed since. `record` is their checksum from the time of the import. `is_restore_imported`
+    /// means that a marker file records the import of an `etcdutl` restore.
     fn has_imported(&self, record: Option<u64>, is_restore_imported: bool) -> bool {
         let Some(etcd) = self.etcd else { return false };
         match record {
-            // `mokv migrate freeze` had stopped etcd's writes before the import, but etcd has accepted writes again since. The import is therefore outdated. The checksum of etcd's files could miss that, because it covers only a part of etcd's log.
+            // `mokv migrate freeze` had stopped etcd's writes before the import, but etcd has
+            // accepted writes again since. The import is therefore outdated. The checksum of etcd's
+            // files could miss that, because it covers only a part of etcd's log.
             _ if self.frozen_import().is_some() && !self.is_frozen() => false,
             _ if self.legacy.has_imported => true,
             Some(record) => etcd.is_unchanged(record) && (is_restore_imported || !etcd.is_restored),
             None if etcd.is_restored => is_restore_imported && self.has_data,
-            // mökv 0.3.0 records no checksum of etcd's files. If they are older than its last start, it has already imported or ignored them, so they must not be imported now.
+            // mökv 0.3.0 records no checksum of etcd's files. If they are older than its last
+            // start, it has already imported or ignored them, so they must not be imported now.
             None => {
                 self.member_dir == MemberDir::DataDir
                     && (self.has_data || self.is_former_member)
@@ -236,7 +252,9 @@ impl DataDirScan {
         })
     }
 
-    /// Returns whether the next start must finish a forced recovery that mökv 0.3.0 began, and of which it left a backup file. Returns false if the directory has a more urgent state, such as an interrupted move of files or etcd data to import.
+    /// Returns whether the next start must finish a forced recovery that mökv 0.3.0 began, and of
+    /// which it left a backup file. Returns false if the directory has a more urgent state, such as
+    /// an interrupted move of files or etcd data to import.
     pub(in crate::replica::lifecycle::startup) fn has_interrupted_force(&self) -> bool {
         use DirState::{
             Fenced, FrozenEtcd, InterruptedQuarantine, InterruptedSwitch, Removed,
@@ -256,7 +274,9 @@ impl DataDirScan {
         self.legacy.has_forced_backup && !is_preceded
     }
 
-    /// Classifies a directory by mökv's own data in it, for example as restored, a member, or empty. `classify` has already ruled out the states that take precedence, such as etcd files that still have to be imported.
+    /// Classifies a directory by mökv's own data in it, for example as restored, a member, or
+    /// empty. `classify` has already ruled out the states that take precedence, such as etcd files
+    /// that still have to be imported.
     fn classify_data(&self, cluster_choice: Option<BootstrappedCluster>) -> DirState {
         match (&self.restored, self.identity) {
             (Some(Err(cause)), _) => DirState::CorruptRestore(cause.clone()),
@@ -283,7 +303,9 @@ impl DataDirScan {
         matches!(self.state, DirState::Fenced(_))
     }
 
-    /// Returns whether the server's cluster or its members can be read from the directory, so that its settings need not list the initial members. That holds for a member's data, for etcd files that await an import, and for a restore that names its members.
+    /// Returns whether the server's cluster or its members can be read from the directory, so that
+    /// its settings need not list the initial members. That holds for a member's data, for etcd
+    /// files that await an import, and for a restore that names its members.
     #[must_use]
     pub fn has_member_list(&self) -> bool {
         let is_listed = |restored: &Result<RestoreRecord, _>| {

@@ -152,7 +152,9 @@ pub(in crate::replica::lifecycle::startup) fn mark_restore_imported(
 ) -> io::Result<()> {
     if files.etcd()?.is_some_and(|etcd| etcd.is_restored) {
         files.create_marker(layout::RESTORE_IMPORTED)?;
-        // mökv 0.3.0 marks an imported restore with an empty file, which survives a later `etcdutl` restore. Write text into that file to invalidate it, or the later restore would count as imported too.
+        // mökv 0.3.0 marks an imported restore with an empty file, which survives a later `etcdutl`
+        // restore. Write text into that file to invalidate it, or the later restore would count as
+        // imported too.
         if files.exists(layout::LEGACY_RESTORE_IMPORTED)? {
             files.replace_atomically(layout::LEGACY_RESTORE_IMPORTED, "see snap/imported\n")?;
         }
