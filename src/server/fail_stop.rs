@@ -12,7 +12,7 @@ use crate::types::StoreFormat;
 
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
 pub const EXIT_DISK_FAILED: i32 = 74;
-/// The exit code when the data directory is a copy (EX_CONFIG).
+/// The exit code when another running server has the same identity, because one data directory was copied from the other (EX_CONFIG of sysexits.h).
 pub const EXIT_DUPLICATE: i32 = 78;
 /// The exit code when a restart would not help, because the server would be rejected again.
 const EXIT_REJECTED: i32 = 1;
@@ -28,8 +28,7 @@ pub(super) fn disk_failed(error: &dyn Display) -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because its store differs from that of a majority, and it cannot heal (replace
-/// its data with a copy from the other members).
+/// Ends the process because the contents of its key-value store differ from those of a majority of the members, and it cannot replace them with a copy from those members.
 pub(super) fn store_diverged(error: &str) -> ! {
     tracing::error!(
         error,
@@ -39,7 +38,7 @@ pub(super) fn store_diverged(error: &str) -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because the disk cannot hold a copy of the data beside the corrupt files.
+/// Ends the process because it cannot repair its corrupt data. The repair keeps the corrupt files until a fresh copy has arrived from the other members, and the disk has no space for both.
 pub(super) fn no_space_to_heal() -> ! {
     tracing::error!(
         "disk full: cannot heal; stopping. Enlarge the volume or, if the other members serve \
@@ -59,7 +58,7 @@ pub(super) fn unknown_format(format: StoreFormat) -> ! {
     logging::exit(EXIT_REJECTED);
 }
 
-/// Ends the process because it is fenced: a forced recovery has replaced its cluster.
+/// Ends the process because an operator has replaced its cluster, by forcing a new one from another member's data. The old cluster must not keep serving beside the new one. `text` explains this to the operator.
 pub(super) fn fenced(text: &str) -> ! {
     tracing::error!("{text}");
     logging::suppress_fatal_line();

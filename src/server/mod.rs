@@ -100,8 +100,7 @@ pub fn run(
     reread: recovery::SettingsReader,
 ) -> Result<(), ServeError> {
     let executors = settings.executor_count();
-    // Fix the number of executors now, because the CPU limit of a container may change while the
-    // server runs.
+    // Store the number of executors (event-loop threads) in the settings, so that all later code sees the same number. The default depends on the available cores, and a container's CPU limit may change while the server runs.
     settings.shards.get_or_insert(executors);
     let shared = Arc::new(SharedServerState::default());
     let inherited_connections = data_dir::inherited_connections();
@@ -177,8 +176,7 @@ pub fn run(
     result
 }
 
-/// Resolves the server's own host, if its listeners need that, and waits for DNS if necessary.
-/// Returns `None` if a signal ends the wait, and `Some(None)` if no lookup is needed.
+/// Resolves the host name in `bind-addr` to find the IP addresses to listen on, and retries until DNS has an address of this machine. Returns `Some(None)` without a lookup if all listeners have fixed addresses, and `None` if a signal ends the wait.
 fn find_own_host(
     settings: &ServerSettings,
     shared: &SharedServerState,
@@ -214,17 +212,15 @@ fn start_metrics(
     Ok(metrics)
 }
 
-/// Prepares the exit after a failed start, depending on what the operator must do, and returns the
-/// error to report.
+/// Prepares the exit after the state of the data directory has prevented a start, and returns the error to report. Depending on the cause, it removes the lock file, or suppresses the `fatal` log line after which a start script would delete the data.
 fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     match error.remedy {
-        // The directory still belongs to etcd, so leave no lock file in it.
+        // The directory has only etcd's data, which mökv could not import, so leave no lock file of mökv in it.
         StartRemedy::Import => lock.remove(),
         StartRemedy::RejoinOrResume | StartRemedy::RestartWithoutForce => {
             logging::suppress_fatal_line()
         }
-        // If the process has restarted to heal and cannot, exit with the message and the code for
-        // the original corruption.
+        // The data is corrupt, and cannot be replaced with a copy from the other members. If the process has restarted itself to attempt that, exit with the message and the exit code of the corruption that caused the restart.
         StartRemedy::Salvage(_) => {
             if let Some(corruption) = DetectedCorruption::inherited() {
                 corruption.stop();
@@ -239,8 +235,7 @@ fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     error.to_string().into()
 }
 
-/// Completes a shutdown. Moves the data of a removed server aside, into a quarantine directory.
-/// Restarts the process if the server must rejoin, or if `mokv recover` has requested a restart.
+/// Does the last work of a shutdown, after all executors have ended. If the server was removed from its cluster, moves its data aside into a subdirectory. Restarts the process if the server must join its cluster again, or if `mokv recover` has asked it to force a new cluster.
 fn complete_shutdown(
     files: &mut StdFiles,
     member_dir: MemberDir,
@@ -296,8 +291,7 @@ fn limits(settings: &ServerSettings, memory_bytes: usize) -> ClientLimits {
     };
     let or_never = |ms| if ms == 0 { u64::MAX } else { ms };
 
-    // A client that may pause for the whole keepalive period reads nothing in that time either, so
-    // the timeouts for unread data must be at least as long.
+    // The keepalive settings allow a client to be unresponsive for the ping interval plus the ping timeout. Such a client does not read its responses either. Raise the timeouts for unread responses to at least that sum, or they would disconnect the client sooner than configured.
     let keepalive_interval_ms = or_never(settings.keepalive_interval_ms);
     let keepalive_timeout_ms = or_never(settings.keepalive_timeout_ms);
     let max_pause_ms = keepalive_interval_ms.saturating_add(keepalive_timeout_ms);

@@ -43,28 +43,25 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of addresses to listen on. Each takes four file descriptors.
 const MAX_ADDRESSES: usize = 16;
 
-/// The host name of `bind-addr`, and the addresses of this machine on which the server listens for
-/// it.
+/// The host name in the setting `bind-addr`, and the IP addresses of this machine on which the server listens because that name resolves to them.
 #[derive(Clone, Debug)]
 pub(super) struct OwnHost {
     name: String,
-    /// The primary address. The start fails unless it can bind every port there.
+    /// The primary listen address. The server does not start unless it can bind every port there, whereas a failure at another address only causes a warning.
     pub(super) first: IpAddr,
-    /// The addresses to listen on. At the start, they begin with `first`.
+    /// The IP addresses on which the server listens. Initially the first one is the primary address, `first`. The list changes as the name gains addresses or the machine loses them.
     pub(super) listening: Vec<IpAddr>,
     /// The addresses of the name that belong to this machine, but are not listened on because they
     /// are public or too many.
     omitted: Vec<IpAddr>,
-    /// The result of the last lookup that succeeded.
+    /// The addresses of `name` from the last DNS lookup that succeeded. They stay in use while lookups fail.
     resolved: Vec<IpAddr>,
     routes: SeedRoutes,
-    /// The public addresses that were allowed at the start. A later public address is used only if
-    /// one of these has the same IP family.
+    /// The public IP addresses that the server was allowed to listen on when it started. If the name later gains a public address, the server listens there only if one of these has the same family (IPv4 or IPv6), because a firewall may not cover the other family.
     public: Vec<IpAddr>,
 }
 
-/// The routes from this machine to the seeds. They are looked up only if the server's name resolves
-/// to the [`DEBIAN_PLACEHOLDER`].
+/// The local IP addresses from which this machine reaches the seeds, the servers that it is configured to join. They are looked up only if the server's name resolves to 127.0.1.1 ([`DEBIAN_PLACEHOLDER`]). Peers cannot reach that address, so the server may listen on these too.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeedRoutes {
     /// The `host:port` of each seed.
@@ -99,16 +96,14 @@ impl OwnHost {
         let mut first = primary_address(local).expect("the caller has found an address");
         let mut is_public = !is_private(first);
         if !sources.is_empty() {
-            // Treat the cluster's network as public only if both the name's addresses and the
-            // routes to the seeds are public.
+            // The name resolves to Debian's 127.0.1.1, which does not show whether the cluster uses public addresses. Assume that it does, and so allow listening on them, only if the name also has a public address and this machine reaches all seeds from public addresses.
             let others = Vec::from_iter(local.iter().copied().filter(|ip| !ip.is_loopback()));
             is_public = primary_address(&others).is_some_and(|ip| !is_private(ip))
                 && !sources.iter().any(|ip| is_private(*ip));
             first = DEBIAN_PLACEHOLDER;
         }
 
-        // Also include addresses that the machine does not have yet. It may get them shortly after
-        // the start, as with SLAAC.
+        // Collect the public addresses that the server may listen on. Include those of the name that the machine does not have yet, because it may get them shortly after the start, as with IPv6 autoconfiguration (SLAAC).
         let known = resolved.iter().chain(sources).copied().filter(|ip| !ip.is_unspecified());
         let is_allowed = |ip: &IpAddr| (is_public || needs_certificates) && !is_private(*ip);
         let public = known.filter(is_allowed).collect();
@@ -130,13 +125,12 @@ impl OwnHost {
         own
     }
 
-    /// Returns whether the server listens only on loopback addresses.
+    /// Returns whether the server listens only on loopback addresses, so that no other machine can reach it.
     pub(super) fn is_unreachable(&self) -> bool {
         self.listening.iter().all(IpAddr::is_loopback)
     }
 
-    /// Returns the cause and the fix if the server must not start, because the seeds could reach it
-    /// only at a public address that it may not listen on.
+    /// Returns an error's cause and its fix if the server must not start because its peers could not reach it. That happens if its name resolves only to loopback addresses, and the address from which it reaches its seeds is a public one. Without client certificates, the server does not listen there on its own initiative.
     pub(super) fn start_error(&self) -> Option<(String, String)> {
         let source = self.routes.sources.first().filter(|_| self.is_unreachable())?;
         let name = &self.name;
@@ -152,7 +146,7 @@ impl OwnHost {
         ))
     }
 
-    /// Returns the cause and the fix, if the server does not listen at some of its addresses.
+    /// Returns a warning's cause and its fix if the server does not listen on some local addresses of its host name, because they are public or because there are more than `MAX_ADDRESSES`.
     pub(super) fn omission_warning(&self) -> Option<(String, String)> {
         let name = &self.name;
         let omitted = format_ips(&self.omitted);
@@ -173,9 +167,7 @@ impl OwnHost {
         }
     }
 
-    /// Publishes the listen addresses to `published`, and starts a thread that keeps them up to
-    /// date until the process ends. Returns the primary address. If the host is an IP address, only
-    /// returns that.
+    /// Writes the listen addresses to `published`, from which the listeners learn where to bind. Starts a thread that resolves the host name periodically and updates them, until the process ends. Does neither if the host is an IP address, which cannot change. Returns the primary listen address.
     pub(super) fn follow(mut self, published: &HostAddresses) -> Result<IpAddr, String> {
         let first = self.first;
         let published = published.clone();
@@ -199,7 +191,7 @@ impl OwnHost {
         Ok(first)
     }
 
-    /// Looks the name up again, and logs what has changed. May block.
+    /// Resolves the server's host name again, updates the addresses to listen on, and logs any change. May block on DNS.
     fn refresh(&mut self) {
         let before = self.clone();
         if let Ok(resolved) = resolve(&self.name) {
@@ -222,8 +214,7 @@ impl OwnHost {
         }
     }
 
-    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` succeeds if
-    /// this machine has the address that it is called with.
+    /// Recomputes the addresses to listen on. An address is dropped only when the machine has lost it, and not when DNS has, because peers and clients may have cached it. Each local address of the host name is added to `listening`, or to `omitted` if it is not allowed. `probe` succeeds if this machine has the address that it is called with.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
         // Only `AddrNotAvailable` means that the address is gone. `probe` binds a socket, so it
         // also fails for lack of file descriptors or ports.
@@ -252,15 +243,13 @@ impl OwnHost {
         self.omitted.dedup();
     }
 
-    /// Adds an address of this machine to `listening` if that is allowed, and otherwise to
-    /// `omitted`.
+    /// Adds `ip`, an address of this machine, to the addresses to listen on. Adds it to `omitted` instead, for a warning, if it is a public address that the server may not open, or if `MAX_ADDRESSES` is reached.
     fn add(&mut self, ip: IpAddr) {
         if self.listening.contains(&ip) {
             return;
         }
 
-        // Allow a public address only in an IP family that already had one at the start. The
-        // firewall may not cover the other family.
+        // Listen on a public address only if the server was allowed a public address of the same family (IPv4 or IPv6) when it started. The operator's firewall may not cover the other family.
         let has_family = self.public.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
         if (is_private(ip) || has_family) && self.listening.len() < MAX_ADDRESSES {
             self.listening.push(ip);
@@ -270,10 +259,9 @@ impl OwnHost {
     }
 }
 
-/// Returns the primary address among `ips`, which decides whether the name counts as private.
+/// Chooses the primary listen address among `ips`, the addresses of the server's host name. If that address is private, the server avoids the name's public addresses unless clients need certificates.
 ///
-/// IPv4 is preferred, although resolvers list IPv6 first. A name that gains an IPv6 address must
-/// keep the primary address that its clients already use.
+/// IPv4 is preferred, although resolvers list IPv6 first, so that adding an IPv6 record to the name does not change the primary address that clients already use.
 fn primary_address(ips: &[IpAddr]) -> Option<IpAddr> {
     let preferred = *ips.first()?;
     let is_counterpart = |ip: &IpAddr| {

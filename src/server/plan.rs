@@ -40,14 +40,13 @@ pub(super) struct ServerPlan {
     pub(super) recovered: raft::RecoveredRaftState,
     pub(super) seeds: Vec<String>,
     pub(super) peers: PeerConfig,
-    /// The advertised address, and the settings from which it was chosen.
+    /// The peer address that this server advertises, and the settings from which it was chosen. The running server uses both to detect that `member update` has given it a better address.
     pub(super) address: (AdvertisedAddress, PeerSettings),
-    /// After a forced recovery, holds the peer port and responds to peers until the data is loaded.
+    /// The thread that holds the peer port and answers peers while the data loads, if this start has forced a new cluster from the member's data. It must be dropped before the replica opens that port.
     pub(super) announcer: Option<RecoveryAnnouncer>,
 }
 
-/// A start that has inspected the data directory and decided what to do, but has changed nothing
-/// yet.
+/// The result of inspecting the data directory at startup: the first step to take, such as opening the data or importing etcd's, and the peer address to advertise. Nothing on disk has changed yet, so the preflight checks can still reject the start.
 pub(super) struct PendingStart {
     pub(super) decision: StartDecision,
     start_options: StartOptions,
@@ -55,8 +54,7 @@ pub(super) struct PendingStart {
 }
 
 impl PendingStart {
-    /// Inspects the data directory and the machine, and decides on the first startup step and the
-    /// address to advertise.
+    /// Inspects the data directory and this machine's addresses, without changing anything. Decides which peer address to advertise, and what the startup does first, such as opening the data or importing etcd's. `recovery` is a pending request of `mokv recover` to force a new cluster.
     pub(super) fn decide(
         settings: &ServerSettings,
         recovery: Option<replica::RecoveryOrder>,
@@ -88,8 +86,7 @@ pub(super) fn lock(
     Ok(is_ready.map_err(cannot_open)?.then_some(lock))
 }
 
-/// Executes a decided start in the locked data directory, and returns everything that the server
-/// needs to run. `own_ip` is the primary IP address of the server's host, if it listens there.
+/// Carries out the startup that `PendingStart::decide` has chosen, such as opening the data or importing etcd's, and returns everything that the server needs to run. The data directory must be locked. `own_ip` is the primary listen address, if it was found by resolving the host name in `bind-addr`.
 pub(super) fn prepare(
     settings: &ServerSettings,
     PendingStart { decision, start_options, hosts }: PendingStart,
@@ -156,7 +153,7 @@ pub(super) fn prepare(
     })
 }
 
-/// Logs the advertised address `name` if it differs from the configured one.
+/// Logs that the server advertises the peer address `name` from its data directory instead of the one in its settings, so that the operator sees why the setting has no effect. Logs nothing if the two are equal.
 fn log_address_override(name: &str, configured: &PeerSettings) {
     if name != configured.addr && configured.is_derived {
         tracing::info!(addr = name, "advertising the stored address");
@@ -165,9 +162,7 @@ fn log_address_override(name: &str, configured: &PeerSettings) {
     }
 }
 
-/// Logs any quarantined data (data that earlier servers have set aside). In a data directory of
-/// etcd, also copies the guard file into etcd's separate WAL directory, so that etcd cannot start
-/// with that directory.
+/// Logs the size of any old data that was moved aside in the data directory, so that the operator can delete it. If the directory has etcd's layout, also copies the file that keeps etcd from starting on it into etcd's `--wal-dir`, if there is one.
 fn report_and_guard_files(files: &StdFiles, member_dir: MemberDir) {
     if let Some(copies) = data_dir::describe_quarantine(files, member_dir) {
         tracing::info!(copies, "the data directory has quarantined data");

@@ -13,8 +13,7 @@ use crate::replica::CatchUpStage;
 /// The delay before the first progress line, and the interval between later ones.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The timer for all progress lines. It is global because the stages of a catch-up run one after
-/// another on different threads.
+/// The timer that limits the rate of progress lines in the log. It is global because one slow start passes through several threads in turn, as it reads the files, loads the snapshot and applies the Raft log.
 static LOG_TIMER: Mutex<ProgressLogTimer> = Mutex::new(ProgressLogTimer(None));
 
 /// The time at which the catch-up began or last logged its progress. `None` if no catch-up is in
@@ -39,8 +38,7 @@ pub(super) fn should_log() -> bool {
     LOG_TIMER.lock().is_ok_and(|mut timer| timer.poll_due(Instant::now()))
 }
 
-/// Logs the replica's catch-up stage if a progress line is due. `None` means that the catch-up is
-/// over, and resets the timer.
+/// Logs how far the server is in receiving a snapshot, loading it or applying the Raft log, at most once per `INTERVAL`. `None` means that the server has caught up. That resets the timer, so that the next catch-up is logged only if it is slow too.
 pub(super) fn log_stage(stage: Option<CatchUpStage>) {
     match stage {
         None => {

@@ -48,8 +48,7 @@ impl DataDirLockError {
 }
 
 impl DataDirLock {
-    /// Also locks the member directory `member_dir` within the data directory `dir`. Creates both
-    /// if they do not exist.
+    /// Takes the exclusive lock on the `LOCK` file in `member_dir`, and adds it to the locks held. `member_dir` has the member's log and snapshots, and is the data directory `dir` or a subdirectory of it. Creates both directories if they do not exist, and does nothing if the lock is already held.
     pub(in crate::server) fn add(
         &mut self,
         dir: &Path,

@@ -47,21 +47,19 @@ pub fn has_data(dir: &Path) -> bool {
         .map_or(dir.is_dir(), |state| state.has_data)
 }
 
-/// Returns whether a former member has moved its files in `dir` to a quarantine directory.
+/// Returns whether `dir` belonged to a member that has since moved its log and snapshots aside into a subdirectory, as a member does when it is removed from its cluster.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
     DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir)
         .is_ok_and(|state| state.is_former_member)
 }
 
-/// Returns whether the member in `dir` is fenced: it must not start, because a forced recovery has
-/// replaced its cluster.
+/// Returns whether the member in `dir` is fenced, which means that it must not start. A member is fenced once it learns that an operator has replaced its cluster by forcing a new one from another member's data.
 pub(super) fn is_fenced(dir: &Path) -> bool {
     DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_fenced())
 }
 
-/// Returns whether the data directory already lists the cluster's members, so that the settings
-/// need not list them.
+/// Returns whether the data directory already identifies the server's cluster or its members. If so, the server can start without an initial member list in its settings, such as `--initial-cluster`.
 #[must_use]
 pub fn has_member_list(settings: &ServerSettings) -> bool {
     let state = DataDirScan::read(&StdFiles::new(settings), MemberDir::DataDir);
@@ -74,8 +72,7 @@ pub fn is_from_etcd(settings: &ServerSettings) -> bool {
     [DATABASE, OUTDATED_DATABASE].iter().any(|name| settings.data_dir.join(name).exists())
 }
 
-/// Removes the fence that a forced recovery has put on the member in `dir`, so that it can start
-/// again. Returns false if the member is not fenced.
+/// Lets the member in `dir` start again after it has stopped because an operator forced a new cluster from another member's data. Removes the marker file that blocks its start, and returns false if there is none.
 ///
 /// # Errors
 /// When `dir` has no member, a server uses it, or it cannot be written.

@@ -13,7 +13,7 @@ use crate::runtime;
 use crate::service::CallId;
 use crate::types::QuotaState;
 
-/// The last observed state of the size quota, used to detect changes.
+/// Remembers whether the store's size quota was last seen as enforced, or as waived because the store already exceeded it when it was set. Each change is thus logged or written to disk only once.
 pub(in crate::server) struct QuotaStateTracker {
     state: Cell<QuotaState>,
 }
@@ -23,8 +23,7 @@ impl QuotaStateTracker {
         QuotaStateTracker { state: Cell::new(state) }
     }
 
-    /// Handles a change of the quota's state since the last call: logs that it is waived, or
-    /// persists that it is enforced.
+    /// Reacts if the state of the store's size quota has changed since the last call. Warns if a new quota is waived because the store already exceeds it. Once the quota is enforced, writes a marker file, so that a restart does not waive it again.
     pub(in crate::server) fn update(
         &self,
         replica: &Replica<CallId>,

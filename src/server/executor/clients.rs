@@ -17,13 +17,12 @@ use crate::service::ExecutorLayout;
 /// One executor's share of the client ports: the connections that are assigned to it.
 pub(super) struct ExecutorClients {
     incoming: IncomingConnections,
-    /// The acceptor for all executors. Only the first executor that serves clients has it.
+    /// Accepts all client connections of the server, and distributes them among the executors (event-loop threads). It is `Some` only on the first executor that serves clients.
     acceptor: Option<ClientAcceptor>,
 }
 
 impl ExecutorClients {
-    /// Creates the share of each executor that serves clients, by executor number. `inherited` has
-    /// the connections that stayed open across a restart.
+    /// Creates one `ExecutorClients` for each executor (event-loop thread) that serves clients, keyed by the executor's index. `inherited` has the client connections that this process kept open when it restarted itself by `exec`.
     pub(super) fn for_all_executors(
         layout: ExecutorLayout,
         max_connections: usize,

@@ -71,16 +71,20 @@ pub(super) struct ReplicaDriver {
     pub(super) has_input: WakeSignal,
     /// Raised when the service has a runnable call.
     pub(super) has_work: WakeSignal,
+    /// Delivers the output of each call to its client connection on this executor.
     pub(super) router: OutputRouter,
     /// The password jobs that are not yet submitted to the bcrypt threads.
     pub(super) jobs: RefCell<Vec<(CallId, AuthJob)>>,
+    /// Executes the replica's reads and writes of the log and the snapshots, asynchronously.
     disk: AsyncDisk,
+    /// Blocking access to the same data directory, for rare work such as writing marker files.
     files: StdFiles,
     member_dir: MemberDir,
     /// The reads in flight for the next chunks of the file that the replica reads sequentially.
     read_ahead: Cell<VecDeque<TaskHandle<io::Result<Bytes>>>>,
     memory_monitor: ResidentMemoryMonitor,
     quota: QuotaStateTracker,
+    /// The time of the last warning about a full disk, to limit the rate of these warnings.
     warned_full_at: Cell<Option<Instant>>,
     /// The peer links. They are opened once, after the store is loaded and before the replica sends
     /// any message.
@@ -92,11 +96,11 @@ pub(super) struct ReplicaDriver {
     pub(super) mesh: Rc<ExecutorMesh>,
     /// `host:port` of the configured seeds.
     seeds: Vec<String>,
-    /// The names that the last lookup could not resolve.
+    /// The seed host names that the last DNS lookup could not resolve. They are kept so that a name is not logged again while it keeps failing.
     unresolved: RefCell<BTreeSet<String>>,
     /// True while a lookup of the seeds is in progress.
     is_resolving: Cell<bool>,
-    /// The address that this server advertises. It is left out when the seeds are resolved.
+    /// The peer address that this server advertises. It is removed from the seeds before they are resolved, so that the server does not contact itself.
     advertised_addr: String,
 }
 
@@ -155,13 +159,12 @@ impl ReplicaDriver {
             }
         }
 
-        // Restart the clock. The replica measures how long it has searched for a cluster, and a
-        // wait for disk space must not count towards that.
+        // Make `now_ms` count from here. The replica measures on that clock how long it has searched for a cluster, and the time that the writes above have waited for disk space must not count towards that.
         driver.started = Instant::now();
         Ok(Rc::new(driver))
     }
 
-    /// Loads the store from the disk, then opens the peer links.
+    /// Loads the key-value store from the disk, and only then opens the connections to the peers. `announcer` is the thread, if any, that answers on the peer port until then.
     pub(super) async fn recover(
         self: &Rc<Self>,
         config: PeerConfig,
@@ -205,13 +208,10 @@ impl ReplicaDriver {
         }
     }
 
-    /// Yields between two steps of a large command, so that calls from the workers (the other
-    /// executors) can be served. Each such call passes through three tasks on this executor.
-    /// Without this pause, each of the three would wait for another step.
+    /// Lets client calls from the other executors (event-loop threads) run while the store applies a large command in several steps. Each such call passes through three tasks on this executor. Without these yields, each of the three tasks would have to wait for one more step of the command.
     async fn yield_to_workers(&self) {
         if self.replica().store().is_paused() && !self.mesh.layout().workers().is_empty() {
-            // The first yield picks up the workers' messages. The second lasts until the woken
-            // tasks have run, or for one time slice.
+            // The first yield lets this thread receive the messages from the other executors. The second lets the tasks that those messages have woken run, for one scheduler time slice at most.
             runtime::yield_to_io().await;
             runtime::yield_to_io().await;
         }
@@ -246,9 +246,9 @@ impl ReplicaDriver {
         or(self.has_input.wait(), timer).await;
     }
 
-    /// Stops the replica, and waits until it has no pending requests and is not the leader. Before
-    /// that, waits until the `Lock` and `Campaign` calls that the shutdown has ended have removed
-    /// their keys, which would otherwise block other clients.
+    /// Stops the replica gracefully, and waits until it has no pending requests and has given up any leadership.
+    ///
+    /// The shutdown cancels waiting `Lock` and `Campaign` calls, which must then delete their keys, or these would block other clients. The replica is stopped only after those deletes.
     pub(super) async fn stop(&self) {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
             AsyncTimer::new(DRAIN_INTERVAL).await;
@@ -275,7 +275,7 @@ impl ReplicaDriver {
         u64::try_from(elapsed_ms).expect("a process runs for less than 2^64 ms")
     }
 
-    /// Advances the replica and executes its actions. Returns whether it has more to do.
+    /// Lets the replica process its pending inputs, and executes the resulting disk writes, peer messages and client responses. Also updates the flags that the health probes read. Returns true if work remains, so that the caller must call it again without waiting for an input.
     fn advance(self: &Rc<Self>) -> bool {
         self.memory_monitor.report(&mut self.service.borrow_mut(), self.now_ms());
         let count = |response: &_, _: &_| self.context.metrics.count_response(response);
@@ -384,8 +384,11 @@ impl ReplicaDriver {
         corruption.stop()
     }
 
-    /// Executes a shutdown that the replica has requested. A removed server drains first. In all
-    /// other cases the process ends at once: a fenced server exits, and any other restarts.
+    /// Ends or restarts the process at the replica's request:
+    ///
+    /// - A server that was removed from its cluster first finishes its open client calls.
+    /// - A server whose cluster was replaced by a forced recovery exits at once.
+    /// - A server that must enter another cluster, or start empty, restarts at once.
     fn shut_down(&self, shutdown_reason: ShutdownReason) {
         let shared = &self.context.shared;
         if let ShutdownReason::Removed(after) = &shutdown_reason {
@@ -418,7 +421,7 @@ impl ReplicaDriver {
         }
     }
 
-    /// Deletes the quarantined corrupt files in the background, after the server has healed.
+    /// Deletes, in the background, the corrupt files that the server has moved aside. They are no longer needed, because it has now caught up with a copy of the data from the other members.
     fn delete_corrupt_files(self: &Rc<Self>) {
         let driver = Rc::clone(self);
         let identity = self.replica().storage().identity();
@@ -438,8 +441,7 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Deletes the quarantined files of the earlier membership in the background, after the server
-    /// has rejoined.
+    /// Deletes, in the background, the directories `quarantines`, to which the server moved its old data when it was removed from its cluster. They are no longer needed, because it has joined again and caught up.
     fn delete_outdated_files(self: &Rc<Self>, quarantines: Vec<String>) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -512,8 +514,7 @@ impl ReplicaDriver {
                 }
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
             };
-            // A missing file is expected and not logged: a snapshot may be removed while it is
-            // being sent to a follower.
+            // Do not log `NotFound`, which is expected: an old snapshot may be deleted while it is still being read to send it to a follower.
             if let Err(error) = &result
                 && error.kind() != ErrorKind::NotFound
             {
@@ -542,8 +543,7 @@ impl ReplicaDriver {
         Ok(chunk)
     }
 
-    /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does
-    /// nothing while another lookup is in progress; the replica repeats its request.
+    /// Resolves the configured seed addresses and `members` through DNS, and passes the result to the replica. Uses a separate thread, because a lookup may block for seconds. Does nothing while an earlier lookup is in progress, because the replica asks again later.
     fn resolve_seeds(self: &Rc<Self>, members: Vec<String>) {
         if self.is_resolving.replace(true) {
             return;
@@ -556,8 +556,7 @@ impl ReplicaDriver {
         let reported = self.unresolved.take();
 
         runtime::spawn(async move {
-            // If no thread can be started, report all seeds as unresolved. An empty result would
-            // look as if no seeds were configured.
+            // This is the result if no thread can be started for the DNS lookup. It marks every seed address as unresolved, because the replica would take an empty result to mean that no seeds are configured.
             let all_unresolved = (
                 ResolvedSeeds { unresolved: seeds.clone(), ..ResolvedSeeds::default() },
                 BTreeSet::new(),

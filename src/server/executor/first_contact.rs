@@ -27,21 +27,18 @@ use std::collections::BTreeMap;
 
 use crate::types::{ClusterId, NodeId};
 
-/// How long after the first peer link a server that does not serve yet is reported as a member.
-/// Within this time, a leader either admits the server or notifies it of its removal.
+/// How long a started server that is connected to a peer, but does not serve yet, waits before it logs that it is still a member. A removed member also has connections at first, so the wait gives the leader time to notify it of its removal. Bitnami's start script keeps the data directory once it sees that log line.
 const REMOVAL_NOTICE_TIMEOUT_MS: u64 = 5_000;
 
-/// Tracks the first contact with a peer after the start, to report once whether this server is
-/// accepted as a member.
+/// Decides, once after each start, whether to log that this server is still a member or that another cluster has replaced its own. Bitnami's start script for etcd waits for such a line, and then keeps or deletes the data directory.
 #[derive(Default)]
 pub(super) struct FirstContact {
-    /// The first peer that this server had a link with, and the time of that link in milliseconds.
+    /// The first peer that this server has connected with since its start, and the time of that connection in milliseconds. `REMOVAL_NOTICE_TIMEOUT_MS` counts from then.
     first_link: Option<(NodeId, u64)>,
     is_reported: bool,
 }
 
-/// The result of the first contact: a link with a member of this server's cluster, or another
-/// cluster in place of its members.
+/// What a server has learned about its membership after its start: either it has connected with a member of its own cluster, or another cluster answers at its members' addresses. It is logged in etcd's words, for start scripts that wait for them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ContactOutcome {
     Member(NodeId),
@@ -53,13 +50,9 @@ impl FirstContact {
         self.first_link.get_or_insert((peer, now_ms));
     }
 
-    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority`
-    /// returns whether the voters that satisfy a predicate are a majority. `taken` has the members
-    /// whose addresses are taken over: a cluster that was restored from a backup keeps responding
-    /// there. Its values are the ids of those clusters.
+    /// Returns whether this server is still a member, or another cluster has replaced its own. Returns `None` while that is unknown, and after the result was returned once.
     ///
-    /// A server is in the wrong cluster if it has had no link with any member, and the voters whose
-    /// addresses another cluster has not taken over are no majority.
+    /// `taken` has each member at whose address a cluster that was restored from a backup keeps responding, with the id of that cluster. The server's cluster counts as replaced if the server has not connected with any member, and the voters outside `taken` are no majority. `is_majority` returns whether the voters that satisfy a predicate are a majority.
     pub(super) fn poll(
         &mut self,
         is_serving: bool,

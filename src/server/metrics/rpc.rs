@@ -21,7 +21,7 @@ use crate::service::{CallShape, ClientIdentity, EncodeResponse, Error, Method, R
 /// The methods that the web console plots as reads.
 const READS: [Method; 5] =
     [Method::Get, Method::List, Method::Range, Method::RangeStream, Method::ListKeys];
-/// The methods that the web console plots as writes.
+/// The RPC methods that count as writes in the traffic charts of the server's web console.
 const WRITES: [Method; 6] =
     [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn, Method::PutTtl];
 

@@ -75,7 +75,7 @@ pub enum CheckResult {
 /// The kind of start that the checks precede.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum StartKind {
-    /// A normal start: no server is running with these settings yet.
+    /// A normal start. No server should be running with these settings, so the ports and the lock of the data directory must be free.
     Start,
     /// The server is running and will restart. Until then, it holds its ports and the lock of its
     /// data directory.
@@ -93,8 +93,7 @@ fn resolve_and_run(start_kind: StartKind, settings: &ServerSettings) -> Vec<Pref
     run_with_host(start_kind, settings, own_host)
 }
 
-/// Runs all checks for a start or a restart. `own_host` is the result of resolving the server's own
-/// host, if it listens there. If that has failed, the ports are not checked.
+/// Runs all checks for a start or a restart. `own_host` has the listen addresses found by resolving the host name in `bind-addr`, and is `None` if all listeners have fixed addresses. If that lookup has failed, the ports are not checked, because their addresses are unknown.
 pub(super) fn run_with_host(
     start_kind: StartKind,
     settings: &ServerSettings,
@@ -138,8 +137,7 @@ pub fn examine(
         return checks;
     }
 
-    // Decide on the next start only if no server holds the lock, because a running server changes
-    // its log while it is read.
+    // Predict what the next start will do only if no server has locked the data directory. The prediction reads the Raft log, which a running server would change meanwhile.
     let start = lock_to_read(&settings.data_dir)
         .ok()
         .and_then(|_lock| PendingStart::decide(settings, None).ok());
@@ -186,8 +184,7 @@ fn check_certificates(
     })
 }
 
-/// Checks the address that a start has chosen to advertise, and that the peer certificate is valid
-/// for it.
+/// Checks the peer address that the startup has chosen to advertise in `decision`, and that this server's peer certificate is valid for the host of that address.
 pub(super) fn check_decision(
     settings: &ServerSettings,
     decision: &StartDecision,
@@ -195,8 +192,7 @@ pub(super) fn check_decision(
     if decision.step.is_preliminary() {
         return Vec::new();
     }
-    // Skip a certificate that peers would reject at any address, because `check_tls` already
-    // reports it.
+    // Check here only that the peer certificate covers the advertised host. Skip a certificate that peers would reject regardless of the host, because `check_tls` already reports it.
     let tls = load_tls(settings.network.peer_tls.as_ref()).and_then(Result::ok);
     let tls = tls.filter(|tls| tls.rejection_by_peers(None).is_none());
     let host = host_and_port(&decision.advertised.addr).map(|(host, _)| host);
@@ -292,8 +288,7 @@ fn check_acceptance(
     tls: &TlsContext,
     host: Option<&str>,
 ) -> Option<PreflightCheck> {
-    // Only warn if the member has no seeds or also accepts plaintext, because it then works with
-    // any certificate.
+    // A certificate that peers would reject prevents the start only if the member has seeds to join and requires TLS from its peers. A member without seeds, or one that also accepts plaintext, works with any certificate, so it only gets a warning.
     let is_needed =
         !settings.member.start_join_addrs.is_empty() && settings.network.encrypts_peers();
     let outcome = if is_needed { CheckResult::Fail } else { CheckResult::Warn };

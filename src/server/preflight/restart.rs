@@ -19,8 +19,7 @@ pub(in crate::server) fn check_restart(
     running: &ServerSettings,
     settings: &ServerSettings,
 ) -> Result<(), String> {
-    // Verify the files first. The advice for another fault may be to restart, which would be
-    // dangerous with corrupt files.
+    // Check for corrupt data files before anything else. The error message of a later check may advise a restart, which would lose the intact data in memory if the files are corrupt.
     check_files(running)?;
     if settings.data_dir != running.data_dir {
         let dir = settings.data_dir.display();
@@ -56,22 +55,19 @@ pub(in crate::server) fn check_restart(
     if settings.audits() { audit::check(&settings.audit_log) } else { Ok(()) }
 }
 
-/// Runs the checks of a start from outside the running member's process. The member is assumed to
-/// hold the ports in `settings`.
+/// Runs the preflight checks for `mokv doctor --restart`, a separate process beside the running member. The ports in `settings` and the lock of the data directory are assumed to be held by that member, so they do not count as taken.
 pub(super) fn run_beside_member(settings: &ServerSettings) -> Vec<PreflightCheck> {
     let network = without_ports_of(settings.network.clone(), settings.network.clone());
     let mut checks =
         super::resolve_and_run(StartKind::Restart, &ServerSettings { network, ..settings.clone() });
 
-    // Omit the passed port checks. They tested port 0 in place of the real ports, which is of no
-    // use to the user.
+    // The running member holds the real ports, so the port checks have bound port 0 instead. Omit those that passed, because "port 0 is free" tells the user nothing.
     checks
         .retain(|check| check.outcome != CheckResult::Ok || !network::PORTS.contains(&check.name));
     checks
 }
 
-/// Verifies the data files. If they are corrupt, the member must not restart. Without a leader it
-/// cannot copy the data from its cluster, so its memory may have the last intact copy.
+/// Verifies the data files of a running member, and fails if they are corrupt. The member then must not restart: while its cluster has no leader, it could not copy the data from the other members, and its memory may hold the last intact copy.
 fn check_files(settings: &ServerSettings) -> Result<(), String> {
     // Retry once, because a snapshot that completes during the verification removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);
