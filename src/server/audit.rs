@@ -138,7 +138,9 @@ impl AuditFile {
         let ready = self.prepare(spool).and_then(|()| self.reserve(text.len()));
         let result = ready.and_then(|()| self.append(&mut text));
         spool.count_dropped(text.iter().filter(|byte| **byte == b'\n').count() as u64);
-        // After a failed write, try at once to append the line that tells readers how many audit lines were dropped. The process may end before the next write, and the gap would then go unrecorded.
+        // After a failed write, try at once to append the line that tells readers how many audit
+        // lines were dropped. The process may end before the next write, and the gap would then go
+        // unrecorded.
         result.inspect_err(|_| drop(self.prepare(spool)))
     }
 
@@ -180,7 +182,9 @@ impl AuditFile {
             }
         }
 
-        // If a failed write has left half an audit line at the end of the file, append the other half now. A file that was rotated or emptied since then lacks the first half, so the line is counted as dropped instead.
+        // If a failed write has left half an audit line at the end of the file, append the other
+        // half now. A file that was rotated or emptied since then lacks the first half, so the line
+        // is counted as dropped instead.
         let unwritten_rest = std::mem::take(&mut self.unwritten_rest);
         if is_new {
             spool.count_dropped(u64::from(!unwritten_rest.is_empty()));

@@ -65,7 +65,9 @@ impl BcryptPool {
 
 /// Keeps the service's wall clock up to date, and logs when access control is turned on or off.
 pub(super) struct AuthMonitor {
-    /// The name of the command-line flag that makes the peer port require certificates. It is named in the warning that access control is on while anyone can still reach the data through the peer port. `None` if the port already requires certificates, so that no warning is due.
+    /// The name of the command-line flag that makes the peer port require certificates. It is named
+    /// in the warning that access control is on while anyone can still reach the data through the
+    /// peer port. `None` if the port already requires certificates, so that no warning is due.
     peer_ca_flag: Option<&'static str>,
     was_enabled: Cell<bool>,
 }
@@ -75,7 +77,9 @@ impl AuthMonitor {
         AuthMonitor { peer_ca_flag, was_enabled: Cell::new(false) }
     }
 
-    /// Passes the current Unix time to `service`, which needs it to expire auth tokens, and logs if access control was turned on or off. Must be called before the first client call is served, and then periodically.
+    /// Passes the current Unix time to `service`, which needs it to expire auth tokens, and logs if
+    /// access control was turned on or off. Must be called before the first client call is served,
+    /// and then periodically.
     pub(super) fn observe(&self, service: &mut ClientService, now_ms: u64) {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         service.set_wall_clock(unix_time.as_millis() as u64, now_ms);

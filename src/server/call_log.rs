@@ -28,7 +28,9 @@ const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 #[derive(Clone)]
 pub(super) struct CallLog {
     member: String,
-    /// Decides whether the server log names the key or range of a logged call ([`ServerSettings::log_keys`]). If `None`, only the warning about a watch that compaction has ended names its range.
+    /// Decides whether the server log names the key or range of a logged call
+    /// ([`ServerSettings::log_keys`]). If `None`, only the warning about a watch that compaction
+    /// has ended names its range.
     log_keys: Option<bool>,
 }
 
@@ -152,7 +154,9 @@ impl CallLog {
         }
     }
 
-    /// Returns the audit log's JSON line for the call in `record`. The line lists the call's keys only until their JSON reaches a size limit, so that a large transaction cannot produce a huge line. The field `omitted_keys` counts the remaining keys.
+    /// Returns the audit log's JSON line for the call in `record`. The line lists the call's keys
+    /// only until their JSON reaches a size limit, so that a large transaction cannot produce a
+    /// huge line. The field `omitted_keys` counts the remaining keys.
     fn audit_line(&self, log_reason: LogReason, record: &CallRecord) -> Vec<u8> {
         let CallRecord { identity: source, subject, outcome: call_outcome, .. } = record;
         let max_bytes = match call_outcome {

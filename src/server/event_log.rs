@@ -223,7 +223,8 @@ fn log_step_down(reason: StepDownReason) {
     }
 }
 
-/// Logs that this member has begun to reject client calls for `rejection_reason`, such as a full disk, so that clients try another member. With `None`, logs that it accepts calls again.
+/// Logs that this member has begun to reject client calls for `rejection_reason`, such as a full
+/// disk, so that clients try another member. With `None`, logs that it accepts calls again.
 fn log_call_rejection(rejection_reason: Option<NotReadyReason>) {
     let Some(reason) = rejection_reason else { return info!("no longer sending clients away") };
     let advice = match reason {

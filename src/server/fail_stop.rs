@@ -12,7 +12,8 @@ use crate::types::StoreFormat;
 
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
 pub const EXIT_DISK_FAILED: i32 = 74;
-/// The exit code when another running server has the same identity, because one data directory was copied from the other (EX_CONFIG of sysexits.h).
+/// The exit code when another running server has the same identity, because one data directory was
+/// copied from the other (EX_CONFIG of sysexits.h).
 pub const EXIT_DUPLICATE: i32 = 78;
 /// The exit code when a restart would not help, because the server would be rejected again.
 const EXIT_REJECTED: i32 = 1;
@@ -28,7 +29,8 @@ pub(super) fn disk_failed(error: &dyn Display) -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because the contents of its key-value store differ from those of a majority of the members, and it cannot replace them with a copy from those members.
+/// Ends the process because the contents of its key-value store differ from those of a majority of
+/// the members, and it cannot replace them with a copy from those members.
 pub(super) fn store_diverged(error: &str) -> ! {
     tracing::error!(
         error,
@@ -38,7 +40,8 @@ pub(super) fn store_diverged(error: &str) -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because it cannot repair its corrupt data. The repair keeps the corrupt files until a fresh copy has arrived from the other members, and the disk has no space for both.
+/// Ends the process because it cannot repair its corrupt data. The repair keeps the corrupt files
+/// until a fresh copy has arrived from the other members, and the disk has no space for both.
 pub(super) fn no_space_to_heal() -> ! {
     tracing::error!(
         "disk full: cannot heal; stopping. Enlarge the volume or, if the other members serve \
@@ -58,7 +61,9 @@ pub(super) fn unknown_format(format: StoreFormat) -> ! {
     logging::exit(EXIT_REJECTED);
 }
 
-/// Ends the process because an operator has replaced its cluster, by forcing a new one from another member's data. The old cluster must not keep serving beside the new one. `text` explains this to the operator.
+/// Ends the process because an operator has replaced its cluster, by forcing a new one from another
+/// member's data. The old cluster must not keep serving beside the new one. `text` explains this to
+/// the operator.
 pub(super) fn fenced(text: &str) -> ! {
     tracing::error!("{text}");
     logging::suppress_fatal_line();

@@ -30,7 +30,10 @@ pub fn has_stderr() -> bool {
     })
 }
 
-/// Prefixes each line in `lines` with the syslog priority of `level`, such as `<4>` for a warning, which systemd's journal reads as its log level. Every line needs the prefix, because the journal stores each as a separate entry. Returns `lines` unchanged if stderr is not connected to the journal.
+/// Prefixes each line in `lines` with the syslog priority of `level`, such as `<4>` for a warning,
+/// which systemd's journal reads as its log level. Every line needs the prefix, because the journal
+/// stores each as a separate entry. Returns `lines` unchanged if stderr is not connected to the
+/// journal.
 #[must_use]
 pub fn with_level(level: Level, lines: Vec<u8>) -> Vec<u8> {
     if !has_stderr() {

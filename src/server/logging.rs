@@ -21,7 +21,8 @@ const FATAL: &str = "mokv::fatal";
 
 /// The log lines that wait to be written to stderr.
 pub(super) static LINES: LineSpool = LineSpool::new(1 << 20);
-/// True if the server logs a last JSON line with `"level":"fatal"` when it exits with an error, as etcd does. Start scripts written for etcd detect a failed server by that line.
+/// True if the server logs a last JSON line with `"level":"fatal"` when it exits with an error, as
+/// etcd does. Start scripts written for etcd detect a failed server by that line.
 static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
 
 /// Starts logging to stderr. Stdout is reserved for the output of commands.
@@ -56,7 +57,9 @@ pub fn flush() {
     LINES.flush();
 }
 
-/// Keeps the server from logging a line with the level `fatal` when it exits. Bitnami's start script for etcd deletes the data directory after such a line, so this is called when the data must be kept for the operator.
+/// Keeps the server from logging a line with the level `fatal` when it exits. Bitnami's start
+/// script for etcd deletes the data directory after such a line, so this is called when the data
+/// must be kept for the operator.
 pub(super) fn suppress_fatal_line() {
     LOGS_FATAL.store(false, Ordering::Relaxed);
 }

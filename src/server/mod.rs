@@ -100,7 +100,9 @@ pub fn run(
     reread: recovery::SettingsReader,
 ) -> Result<(), ServeError> {
     let executors = settings.executor_count();
-    // Store the number of executors (event-loop threads) in the settings, so that all later code sees the same number. The default depends on the available cores, and a container's CPU limit may change while the server runs.
+    // Store the number of executors (event-loop threads) in the settings, so that all later code
+    // sees the same number. The default depends on the available cores, and a container's CPU limit
+    // may change while the server runs.
     settings.shards.get_or_insert(executors);
     let shared = Arc::new(SharedServerState::default());
     let inherited_connections = data_dir::inherited_connections();
@@ -176,7 +178,9 @@ pub fn run(
     result
 }
 
-/// Resolves the host name in `bind-addr` to find the IP addresses to listen on, and retries until DNS has an address of this machine. Returns `Some(None)` without a lookup if all listeners have fixed addresses, and `None` if a signal ends the wait.
+/// Resolves the host name in `bind-addr` to find the IP addresses to listen on, and retries until
+/// DNS has an address of this machine. Returns `Some(None)` without a lookup if all listeners have
+/// fixed addresses, and `None` if a signal ends the wait.
 fn find_own_host(
     settings: &ServerSettings,
     shared: &SharedServerState,
@@ -212,15 +216,20 @@ fn start_metrics(
     Ok(metrics)
 }
 
-/// Prepares the exit after the state of the data directory has prevented a start, and returns the error to report. Depending on the cause, it removes the lock file, or suppresses the `fatal` log line after which a start script would delete the data.
+/// Prepares the exit after the state of the data directory has prevented a start, and returns the
+/// error to report. Depending on the cause, it removes the lock file, or suppresses the `fatal` log
+/// line after which a start script would delete the data.
 fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     match error.remedy {
-        // The directory has only etcd's data, which mökv could not import, so leave no lock file of mökv in it.
+        // The directory has only etcd's data, which mökv could not import, so leave no lock file of
+        // mökv in it.
         StartRemedy::Import => lock.remove(),
         StartRemedy::RejoinOrResume | StartRemedy::RestartWithoutForce => {
             logging::suppress_fatal_line()
         }
-        // The data is corrupt, and cannot be replaced with a copy from the other members. If the process has restarted itself to attempt that, exit with the message and the exit code of the corruption that caused the restart.
+        // The data is corrupt, and cannot be replaced with a copy from the other members. If the
+        // process has restarted itself to attempt that, exit with the message and the exit code of
+        // the corruption that caused the restart.
         StartRemedy::Salvage(_) => {
             if let Some(corruption) = DetectedCorruption::inherited() {
                 corruption.stop();
@@ -235,7 +244,9 @@ fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
     error.to_string().into()
 }
 
-/// Does the last work of a shutdown, after all executors have ended. If the server was removed from its cluster, moves its data aside into a subdirectory. Restarts the process if the server must join its cluster again, or if `mokv recover` has asked it to force a new cluster.
+/// Does the last work of a shutdown, after all executors have ended. If the server was removed from
+/// its cluster, moves its data aside into a subdirectory. Restarts the process if the server must
+/// join its cluster again, or if `mokv recover` has asked it to force a new cluster.
 fn complete_shutdown(
     files: &mut StdFiles,
     member_dir: MemberDir,
@@ -291,7 +302,9 @@ fn limits(settings: &ServerSettings, memory_bytes: usize) -> ClientLimits {
     };
     let or_never = |ms| if ms == 0 { u64::MAX } else { ms };
 
-    // The keepalive settings allow a client to be unresponsive for the ping interval plus the ping timeout. Such a client does not read its responses either. Raise the timeouts for unread responses to at least that sum, or they would disconnect the client sooner than configured.
+    // The keepalive settings allow a client to be unresponsive for the ping interval plus the ping
+    // timeout. Such a client does not read its responses either. Raise the timeouts for unread
+    // responses to at least that sum, or they would disconnect the client sooner than configured.
     let keepalive_interval_ms = or_never(settings.keepalive_interval_ms);
     let keepalive_timeout_ms = or_never(settings.keepalive_timeout_ms);
     let max_pause_ms = keepalive_interval_ms.saturating_add(keepalive_timeout_ms);

@@ -22,10 +22,12 @@ use crate::types::host_and_port;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between two warnings that the server waits for its name.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-/// The timeout of a DNS lookup at startup that only checks or describes a peer address. It is short because the server can start without the result.
+/// The timeout of a DNS lookup at startup that only checks or describes a peer address. It is short
+/// because the server can start without the result.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Resolves the host name in the setting `bind-addr`, and chooses which of its IP addresses the server listens on. Only addresses that belong to this machine qualify. May block on DNS.
+/// Resolves the host name in the setting `bind-addr`, and chooses which of its IP addresses the
+/// server listens on. Only addresses that belong to this machine qualify. May block on DNS.
 ///
 /// # Errors
 /// When the host has no address on this machine.
@@ -83,12 +85,15 @@ pub(super) fn wait_for_own_address(
     None
 }
 
-/// Caches the DNS lookups that a server makes while it starts. Each host is resolved only once, so that a DNS change cannot give two startup decisions different answers.
+/// Caches the DNS lookups that a server makes while it starts. Each host is resolved only once, so
+/// that a DNS change cannot give two startup decisions different answers.
 #[derive(Default)]
 pub(super) struct HostCache(RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>);
 
 impl HostCache {
-    /// Resolves `host`, and returns those of its IP addresses that belong to this machine. Returns `None` if DNS cannot tell: the lookup fails or times out, or yields only 127.0.1.1, to which Debian maps any machine's own name.
+    /// Resolves `host`, and returns those of its IP addresses that belong to this machine. Returns
+    /// `None` if DNS cannot tell: the lookup fails or times out, or yields only 127.0.1.1, to which
+    /// Debian maps any machine's own name.
     pub(super) fn local_ips(&self, host: &str) -> Option<Vec<IpAddr>> {
         let all =
             self.resolve(host).filter(|all| !all.iter().all(|ip| is_placeholder(host, *ip)))?;
@@ -107,7 +112,10 @@ impl HostCache {
     }
 }
 
-/// Returns the IP address and port that this server gossips along with its advertised `host:port`, `addr`. It prefers the listen address `own`, then the result of DNS, then an address of a network interface. The result is only a hint, because peers resolve the advertised name themselves.
+/// Returns the IP address and port that this server gossips along with its advertised `host:port`,
+/// `addr`. It prefers the listen address `own`, then the result of DNS, then an address of a
+/// network interface. The result is only a hint, because peers resolve the advertised name
+/// themselves.
 pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &HostCache) -> SocketAddr {
     let (host, port) = host_and_port(addr).unwrap_or(("127.0.0.1", 0));
     let known = own.or_else(|| hosts.resolve(host)?.first().copied());

@@ -28,13 +28,15 @@ pub struct NetworkSettings {
     /// The TLS settings of the listeners in `peers` that are not plaintext, and of connections to
     /// peers.
     pub peer_tls: Option<TlsConfig>,
-    /// If true, gossip packets are sent over TCP connections to the peer port instead of over UDP. It is set when the server runs with etcd's flags, because etcd's peers use only TCP.
+    /// If true, gossip packets are sent over TCP connections to the peer port instead of over UDP.
+    /// It is set when the server runs with etcd's flags, because etcd's peers use only TCP.
     pub tunnels_gossip: bool,
     /// The URLs for clients in the member list. The first has the address `advertise_rpc_addr`.
     pub client_urls: Vec<String>,
     /// The URLs for peers in the member list. The first has the address `bind_addr`.
     pub peer_urls: Vec<String>,
-    /// True if the operator has not set `peer_urls`, so that they were derived from the listen addresses. An existing member then advertises the URLs stored in its data directory instead.
+    /// True if the operator has not set `peer_urls`, so that they were derived from the listen
+    /// addresses. An existing member then advertises the URLs stored in its data directory instead.
     pub has_implied_peer_urls: bool,
 }
 
@@ -58,7 +60,8 @@ pub(super) struct ResolvedListeners {
 }
 
 impl NetworkSettings {
-    /// Returns whether any listener is configured with only a port. The server must then resolve the host name that it advertises to its peers, to find the IP addresses to listen on.
+    /// Returns whether any listener is configured with only a port. The server must then resolve
+    /// the host name that it advertises to its peers, to find the IP addresses to listen on.
     pub(super) fn needs_own_address(&self) -> bool {
         let addrs = self
             .clients
@@ -86,7 +89,9 @@ impl NetworkSettings {
     pub(super) fn peer_settings(&self, addr: String) -> PeerSettings {
         let mut listeners = Vec::new();
         let mut socket_files = Vec::new();
-        // A listener that is configured with only a port listens on the addresses of the server's host name. Represent it as 0.0.0.0, so that the startup assumes that any address of this machine reaches it.
+        // A listener that is configured with only a port listens on the addresses of the server's
+        // host name. Represent it as 0.0.0.0, so that the startup assumes that any address of this
+        // machine reaches it.
         for (listener, _) in self.listeners(Some(Ipv4Addr::UNSPECIFIED.into())).peers {
             match listener {
                 StreamAddress::Ip(addr) => listeners.push(addr),
@@ -137,7 +142,10 @@ impl NetworkSettings {
         Ok(contexts)
     }
 
-    /// Returns the hosts in the advertised `https` client URLs. Clients verify the server's certificate against these hosts, so the server warns if it is valid for none of them. The list is empty, which disables that warning, without TLS or with a generated self-signed certificate.
+    /// Returns the hosts in the advertised `https` client URLs. Clients verify the server's
+    /// certificate against these hosts, so the server warns if it is valid for none of them. The
+    /// list is empty, which disables that warning, without TLS or with a generated self-signed
+    /// certificate.
     pub(super) fn verified_hosts(&self) -> Vec<String> {
         if self.client_tls.as_ref().is_none_or(|tls| tls.self_signed_years.is_some()) {
             return Vec::new();
@@ -168,7 +176,9 @@ impl ResolvedListeners {
         Ok(holders)
     }
 
-    /// Returns the client and peer ports at which other machines can read or change keys without TLS, for a warning at startup. Every listener also listens on `extra_ips`, so a port is left out only if its own address and all of those are loopback addresses.
+    /// Returns the client and peer ports at which other machines can read or change keys without
+    /// TLS, for a warning at startup. Every listener also listens on `extra_ips`, so a port is left
+    /// out only if its own address and all of those are loopback addresses.
     pub(super) fn plaintext_ports(&self, extra_ips: &[IpAddr]) -> Vec<String> {
         let with_data =
             self.clients.iter().filter(|(_, services)| services.grpc || services.gateway);

@@ -43,25 +43,34 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of addresses to listen on. Each takes four file descriptors.
 const MAX_ADDRESSES: usize = 16;
 
-/// The host name in the setting `bind-addr`, and the IP addresses of this machine on which the server listens because that name resolves to them.
+/// The host name in the setting `bind-addr`, and the IP addresses of this machine on which the
+/// server listens because that name resolves to them.
 #[derive(Clone, Debug)]
 pub(super) struct OwnHost {
     name: String,
-    /// The primary listen address. The server does not start unless it can bind every port there, whereas a failure at another address only causes a warning.
+    /// The primary listen address. The server does not start unless it can bind every port there,
+    /// whereas a failure at another address only causes a warning.
     pub(super) first: IpAddr,
-    /// The IP addresses on which the server listens. Initially the first one is the primary address, `first`. The list changes as the name gains addresses or the machine loses them.
+    /// The IP addresses on which the server listens. Initially the first one is the primary
+    /// address, `first`. The list changes as the name gains addresses or the machine loses them.
     pub(super) listening: Vec<IpAddr>,
     /// The addresses of the name that belong to this machine, but are not listened on because they
     /// are public or too many.
     omitted: Vec<IpAddr>,
-    /// The addresses of `name` from the last DNS lookup that succeeded. They stay in use while lookups fail.
+    /// The addresses of `name` from the last DNS lookup that succeeded. They stay in use while
+    /// lookups fail.
     resolved: Vec<IpAddr>,
     routes: SeedRoutes,
-    /// The public IP addresses that the server was allowed to listen on when it started. If the name later gains a public address, the server listens there only if one of these has the same family (IPv4 or IPv6), because a firewall may not cover the other family.
+    /// The public IP addresses that the server was allowed to listen on when it started. If the
+    /// name later gains a public address, the server listens there only if one of these has the
+    /// same family (IPv4 or IPv6), because a firewall may not cover the other family.
     public: Vec<IpAddr>,
 }
 
-/// The local IP addresses from which this machine reaches the seeds, the servers that it is configured to join. They are looked up only if the server's name resolves to 127.0.1.1 ([`DEBIAN_PLACEHOLDER`]). Peers cannot reach that address, so the server may listen on these too.
+/// The local IP addresses from which this machine reaches the seeds, the servers that it is
+/// configured to join. They are looked up only if the server's name resolves to 127.0.1.1
+/// ([`DEBIAN_PLACEHOLDER`]). Peers cannot reach that address, so the server may listen on these
+/// too.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeedRoutes {
     /// The `host:port` of each seed.
@@ -96,14 +105,19 @@ impl OwnHost {
         let mut first = primary_address(local).expect("the caller has found an address");
         let mut is_public = !is_private(first);
         if !sources.is_empty() {
-            // The name resolves to Debian's 127.0.1.1, which does not show whether the cluster uses public addresses. Assume that it does, and so allow listening on them, only if the name also has a public address and this machine reaches all seeds from public addresses.
+            // The name resolves to Debian's 127.0.1.1, which does not show whether the cluster uses
+            // public addresses. Assume that it does, and so allow listening on them, only if the
+            // name also has a public address and this machine reaches all seeds from public
+            // addresses.
             let others = Vec::from_iter(local.iter().copied().filter(|ip| !ip.is_loopback()));
             is_public = primary_address(&others).is_some_and(|ip| !is_private(ip))
                 && !sources.iter().any(|ip| is_private(*ip));
             first = DEBIAN_PLACEHOLDER;
         }
 
-        // Collect the public addresses that the server may listen on. Include those of the name that the machine does not have yet, because it may get them shortly after the start, as with IPv6 autoconfiguration (SLAAC).
+        // Collect the public addresses that the server may listen on. Include those of the name
+        // that the machine does not have yet, because it may get them shortly after the start, as
+        // with IPv6 autoconfiguration (SLAAC).
         let known = resolved.iter().chain(sources).copied().filter(|ip| !ip.is_unspecified());
         let is_allowed = |ip: &IpAddr| (is_public || needs_certificates) && !is_private(*ip);
         let public = known.filter(is_allowed).collect();
@@ -125,12 +139,16 @@ impl OwnHost {
         own
     }
 
-    /// Returns whether the server listens only on loopback addresses, so that no other machine can reach it.
+    /// Returns whether the server listens only on loopback addresses, so that no other machine can
+    /// reach it.
     pub(super) fn is_unreachable(&self) -> bool {
         self.listening.iter().all(IpAddr::is_loopback)
     }
 
-    /// Returns an error's cause and its fix if the server must not start because its peers could not reach it. That happens if its name resolves only to loopback addresses, and the address from which it reaches its seeds is a public one. Without client certificates, the server does not listen there on its own initiative.
+    /// Returns an error's cause and its fix if the server must not start because its peers could
+    /// not reach it. That happens if its name resolves only to loopback addresses, and the address
+    /// from which it reaches its seeds is a public one. Without client certificates, the server
+    /// does not listen there on its own initiative.
     pub(super) fn start_error(&self) -> Option<(String, String)> {
         let source = self.routes.sources.first().filter(|_| self.is_unreachable())?;
         let name = &self.name;
@@ -146,7 +164,8 @@ impl OwnHost {
         ))
     }
 
-    /// Returns a warning's cause and its fix if the server does not listen on some local addresses of its host name, because they are public or because there are more than `MAX_ADDRESSES`.
+    /// Returns a warning's cause and its fix if the server does not listen on some local addresses
+    /// of its host name, because they are public or because there are more than `MAX_ADDRESSES`.
     pub(super) fn omission_warning(&self) -> Option<(String, String)> {
         let name = &self.name;
         let omitted = format_ips(&self.omitted);
@@ -167,7 +186,10 @@ impl OwnHost {
         }
     }
 
-    /// Writes the listen addresses to `published`, from which the listeners learn where to bind. Starts a thread that resolves the host name periodically and updates them, until the process ends. Does neither if the host is an IP address, which cannot change. Returns the primary listen address.
+    /// Writes the listen addresses to `published`, from which the listeners learn where to bind.
+    /// Starts a thread that resolves the host name periodically and updates them, until the process
+    /// ends. Does neither if the host is an IP address, which cannot change. Returns the primary
+    /// listen address.
     pub(super) fn follow(mut self, published: &HostAddresses) -> Result<IpAddr, String> {
         let first = self.first;
         let published = published.clone();
@@ -191,7 +213,8 @@ impl OwnHost {
         Ok(first)
     }
 
-    /// Resolves the server's host name again, updates the addresses to listen on, and logs any change. May block on DNS.
+    /// Resolves the server's host name again, updates the addresses to listen on, and logs any
+    /// change. May block on DNS.
     fn refresh(&mut self) {
         let before = self.clone();
         if let Ok(resolved) = resolve(&self.name) {
@@ -214,7 +237,10 @@ impl OwnHost {
         }
     }
 
-    /// Recomputes the addresses to listen on. An address is dropped only when the machine has lost it, and not when DNS has, because peers and clients may have cached it. Each local address of the host name is added to `listening`, or to `omitted` if it is not allowed. `probe` succeeds if this machine has the address that it is called with.
+    /// Recomputes the addresses to listen on. An address is dropped only when the machine has lost
+    /// it, and not when DNS has, because peers and clients may have cached it. Each local address
+    /// of the host name is added to `listening`, or to `omitted` if it is not allowed. `probe`
+    /// succeeds if this machine has the address that it is called with.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
         // Only `AddrNotAvailable` means that the address is gone. `probe` binds a socket, so it
         // also fails for lack of file descriptors or ports.
@@ -243,13 +269,17 @@ impl OwnHost {
         self.omitted.dedup();
     }
 
-    /// Adds `ip`, an address of this machine, to the addresses to listen on. Adds it to `omitted` instead, for a warning, if it is a public address that the server may not open, or if `MAX_ADDRESSES` is reached.
+    /// Adds `ip`, an address of this machine, to the addresses to listen on. Adds it to `omitted`
+    /// instead, for a warning, if it is a public address that the server may not open, or if
+    /// `MAX_ADDRESSES` is reached.
     fn add(&mut self, ip: IpAddr) {
         if self.listening.contains(&ip) {
             return;
         }
 
-        // Listen on a public address only if the server was allowed a public address of the same family (IPv4 or IPv6) when it started. The operator's firewall may not cover the other family.
+        // Listen on a public address only if the server was allowed a public address of the same
+        // family (IPv4 or IPv6) when it started. The operator's firewall may not cover the other
+        // family.
         let has_family = self.public.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
         if (is_private(ip) || has_family) && self.listening.len() < MAX_ADDRESSES {
             self.listening.push(ip);
@@ -259,9 +289,12 @@ impl OwnHost {
     }
 }
 
-/// Chooses the primary listen address among `ips`, the addresses of the server's host name. If that address is private, the server avoids the name's public addresses unless clients need certificates.
+/// Chooses the primary listen address among `ips`, the addresses of the server's host name. If that
+/// address is private, the server avoids the name's public addresses unless clients need
+/// certificates.
 ///
-/// IPv4 is preferred, although resolvers list IPv6 first, so that adding an IPv6 record to the name does not change the primary address that clients already use.
+/// IPv4 is preferred, although resolvers list IPv6 first, so that adding an IPv6 record to the name
+/// does not change the primary address that clients already use.
 fn primary_address(ips: &[IpAddr]) -> Option<IpAddr> {
     let preferred = *ips.first()?;
     let is_counterpart = |ip: &IpAddr| {

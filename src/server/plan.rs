@@ -40,13 +40,18 @@ pub(super) struct ServerPlan {
     pub(super) recovered: raft::RecoveredRaftState,
     pub(super) seeds: Vec<String>,
     pub(super) peers: PeerConfig,
-    /// The peer address that this server advertises, and the settings from which it was chosen. The running server uses both to detect that `member update` has given it a better address.
+    /// The peer address that this server advertises, and the settings from which it was chosen. The
+    /// running server uses both to detect that `member update` has given it a better address.
     pub(super) address: (AdvertisedAddress, PeerSettings),
-    /// The thread that holds the peer port and answers peers while the data loads, if this start has forced a new cluster from the member's data. It must be dropped before the replica opens that port.
+    /// The thread that holds the peer port and answers peers while the data loads, if this start
+    /// has forced a new cluster from the member's data. It must be dropped before the replica opens
+    /// that port.
     pub(super) announcer: Option<RecoveryAnnouncer>,
 }
 
-/// The result of inspecting the data directory at startup: the first step to take, such as opening the data or importing etcd's, and the peer address to advertise. Nothing on disk has changed yet, so the preflight checks can still reject the start.
+/// The result of inspecting the data directory at startup: the first step to take, such as opening
+/// the data or importing etcd's, and the peer address to advertise. Nothing on disk has changed
+/// yet, so the preflight checks can still reject the start.
 pub(super) struct PendingStart {
     pub(super) decision: StartDecision,
     start_options: StartOptions,
@@ -54,7 +59,10 @@ pub(super) struct PendingStart {
 }
 
 impl PendingStart {
-    /// Inspects the data directory and this machine's addresses, without changing anything. Decides which peer address to advertise, and what the startup does first, such as opening the data or importing etcd's. `recovery` is a pending request of `mokv recover` to force a new cluster.
+    /// Inspects the data directory and this machine's addresses, without changing anything. Decides
+    /// which peer address to advertise, and what the startup does first, such as opening the data
+    /// or importing etcd's. `recovery` is a pending request of `mokv recover` to force a new
+    /// cluster.
     pub(super) fn decide(
         settings: &ServerSettings,
         recovery: Option<replica::RecoveryOrder>,
@@ -86,7 +94,10 @@ pub(super) fn lock(
     Ok(is_ready.map_err(cannot_open)?.then_some(lock))
 }
 
-/// Carries out the startup that `PendingStart::decide` has chosen, such as opening the data or importing etcd's, and returns everything that the server needs to run. The data directory must be locked. `own_ip` is the primary listen address, if it was found by resolving the host name in `bind-addr`.
+/// Carries out the startup that `PendingStart::decide` has chosen, such as opening the data or
+/// importing etcd's, and returns everything that the server needs to run. The data directory must
+/// be locked. `own_ip` is the primary listen address, if it was found by resolving the host name in
+/// `bind-addr`.
 pub(super) fn prepare(
     settings: &ServerSettings,
     PendingStart { decision, start_options, hosts }: PendingStart,
@@ -153,7 +164,9 @@ pub(super) fn prepare(
     })
 }
 
-/// Logs that the server advertises the peer address `name` from its data directory instead of the one in its settings, so that the operator sees why the setting has no effect. Logs nothing if the two are equal.
+/// Logs that the server advertises the peer address `name` from its data directory instead of the
+/// one in its settings, so that the operator sees why the setting has no effect. Logs nothing if
+/// the two are equal.
 fn log_address_override(name: &str, configured: &PeerSettings) {
     if name != configured.addr && configured.is_derived {
         tracing::info!(addr = name, "advertising the stored address");
@@ -162,7 +175,9 @@ fn log_address_override(name: &str, configured: &PeerSettings) {
     }
 }
 
-/// Logs the size of any old data that was moved aside in the data directory, so that the operator can delete it. If the directory has etcd's layout, also copies the file that keeps etcd from starting on it into etcd's `--wal-dir`, if there is one.
+/// Logs the size of any old data that was moved aside in the data directory, so that the operator
+/// can delete it. If the directory has etcd's layout, also copies the file that keeps etcd from
+/// starting on it into etcd's `--wal-dir`, if there is one.
 fn report_and_guard_files(files: &StdFiles, member_dir: MemberDir) {
     if let Some(copies) = data_dir::describe_quarantine(files, member_dir) {
         tracing::info!(copies, "the data directory has quarantined data");

@@ -13,7 +13,9 @@ use crate::replica::CatchUpStage;
 /// The delay before the first progress line, and the interval between later ones.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The timer that limits the rate of progress lines in the log. It is global because one slow start passes through several threads in turn, as it reads the files, loads the snapshot and applies the Raft log.
+/// The timer that limits the rate of progress lines in the log. It is global because one slow start
+/// passes through several threads in turn, as it reads the files, loads the snapshot and applies
+/// the Raft log.
 static LOG_TIMER: Mutex<ProgressLogTimer> = Mutex::new(ProgressLogTimer(None));
 
 /// The time at which the catch-up began or last logged its progress. `None` if no catch-up is in
@@ -38,7 +40,9 @@ pub(super) fn should_log() -> bool {
     LOG_TIMER.lock().is_ok_and(|mut timer| timer.poll_due(Instant::now()))
 }
 
-/// Logs how far the server is in receiving a snapshot, loading it or applying the Raft log, at most once per `INTERVAL`. `None` means that the server has caught up. That resets the timer, so that the next catch-up is logged only if it is slow too.
+/// Logs how far the server is in receiving a snapshot, loading it or applying the Raft log, at most
+/// once per `INTERVAL`. `None` means that the server has caught up. That resets the timer, so that
+/// the next catch-up is logged only if it is slow too.
 pub(super) fn log_stage(stage: Option<CatchUpStage>) {
     match stage {
         None => {

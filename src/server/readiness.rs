@@ -18,7 +18,8 @@ use std::{io, thread};
 use super::shared::{POLL_INTERVAL, SharedServerState};
 use crate::runtime::AsyncTimer;
 
-/// The interval between two `EXTEND_TIMEOUT_USEC` messages, which keep systemd from killing a server that is still loading or importing its data.
+/// The interval between two `EXTEND_TIMEOUT_USEC` messages, which keep systemd from killing a
+/// server that is still loading or importing its data.
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that each extension of systemd's timeout allows for the rest of the start.
 const REMAINING_START_TIME: Duration = Duration::from_secs(90);
@@ -32,7 +33,10 @@ pub(super) struct TimeoutExtension {
 }
 
 impl TimeoutExtension {
-    /// Starts extending systemd's start timeout, until the returned guard is dropped. Returns `None` if the server does not run under systemd's `Type=notify`. `wait` is extra time to request for a delay that is expected afterwards, such as waiting for the peers to load their data.
+    /// Starts extending systemd's start timeout, until the returned guard is dropped. Returns
+    /// `None` if the server does not run under systemd's `Type=notify`. `wait` is extra time to
+    /// request for a delay that is expected afterwards, such as waiting for the peers to load their
+    /// data.
     pub(super) fn begin(wait: Duration) -> Option<TimeoutExtension> {
         socket().map(|socket| TimeoutExtension::at(socket, wait))
     }

@@ -26,7 +26,9 @@ const MAX_JOIN_ADDRS: usize = 64;
 /// The maximum number of executors (single-threaded event loops), which the setting `shards`
 /// chooses.
 const MAX_SHARDS: usize = 256;
-/// The share of the memory limit that each executor (event-loop thread) needs. By default, a server runs no more executors than the limit divided by this, because each has its own memory budgets for client calls.
+/// The share of the memory limit that each executor (event-loop thread) needs. By default, a server
+/// runs no more executors than the limit divided by this, because each has its own memory budgets
+/// for client calls.
 const MEMORY_BYTES_PER_EXECUTOR: usize = 256 << 20;
 
 /// The tracing target for changes of users and members. These lines are logged regardless of the
@@ -50,7 +52,8 @@ pub struct ServerSettings {
     /// The directory of the log, the snapshots and the identity. Only one server may use it.
     /// It is empty until it is set, and a server does not start without it.
     pub data_dir: PathBuf,
-    /// The value of etcd's `--wal-dir`. An import of etcd's data looks there for the WAL that etcd or `etcdutl` has written. It is set only by `mokv etcd`, which accepts etcd's flags.
+    /// The value of etcd's `--wal-dir`. An import of etcd's data looks there for the WAL that etcd
+    /// or `etcdutl` has written. It is set only by `mokv etcd`, which accepts etcd's flags.
     pub etcd_wal_dir: Option<PathBuf>,
     /// The `host:port` or `unix://path` that other members dial. They resolve the name themselves.
     pub bind_addr: String,
@@ -58,7 +61,9 @@ pub struct ServerSettings {
     pub host_whitelist: Vec<String>,
     /// Serves the console at `/ui` on the client port.
     pub console: bool,
-    /// The names and peer URLs of the other initial members, from etcd's `--initial-cluster`. Empty unless the server runs with etcd's flags. With this list, a majority of the members is enough to bootstrap the cluster, instead of all that `bootstrap_expect` counts.
+    /// The names and peer URLs of the other initial members, from etcd's `--initial-cluster`. Empty
+    /// unless the server runs with etcd's flags. With this list, a majority of the members is
+    /// enough to bootstrap the cluster, instead of all that `bootstrap_expect` counts.
     pub listed: Vec<(String, Vec<String>)>,
     /// The resident memory at which writes of new values are rejected, in bytes; 0 means 75% of the
     /// memory that this process may use.
@@ -69,7 +74,9 @@ pub struct ServerSettings {
     pub max_request_bytes: usize,
     /// The keys for issuing and verifying JWTs. If they are set, a login returns a JWT.
     pub jwt: Option<JwtConfig>,
-    /// If true, calls that read or write keys are rejected until access control is turned on, so that a new cluster is never open to all clients. It has no effect on a store that has ever had a key.
+    /// If true, calls that read or write keys are rejected until access control is turned on, so
+    /// that a new cluster is never open to all clients. It has no effect on a store that has ever
+    /// had a key.
     pub await_auth: bool,
     /// If true, the metrics are also exported under etcd's names, and JSON log lines also have
     /// etcd's fields.
@@ -173,7 +180,9 @@ impl ServerSettings {
             ..MemberEntry::default()
         };
 
-        // While access control is on, the leader normally admits only servers that it expects. Lift that restriction if peers need a trusted certificate, because such a certificate already authorizes a server to read all keys.
+        // While access control is on, the leader normally admits only servers that it expects. Lift
+        // that restriction if peers need a trusted certificate, because such a certificate already
+        // authorizes a server to read all keys.
         let mut member = self.member.clone();
         member.membership.open_joins |= !self.network.are_peers_open();
 
@@ -190,7 +199,9 @@ impl ServerSettings {
         }
     }
 
-    /// Returns the host names under which a browser may reach the client port in plaintext. Browser requests for other names are rejected, to prevent DNS rebinding attacks. Some of the names include a port.
+    /// Returns the host names under which a browser may reach the client port in plaintext. Browser
+    /// requests for other names are rejected, to prevent DNS rebinding attacks. Some of the names
+    /// include a port.
     pub(super) fn browser_hosts(&self) -> Vec<String> {
         let own = [&self.member.node_name, &self.bind_addr, &self.member.advertise_rpc_addr];
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
@@ -215,7 +226,9 @@ impl ServerSettings {
     pub fn validate(&self) -> Result<(), SettingsError> {
         let member = &self.member;
         let expected = member.bootstrap_expect;
-        // An advertised client URL may have port 0, although clients cannot dial that. The server replaces it with the free port that it has bound, so the check of `advertise-rpc-addr` is skipped then.
+        // An advertised client URL may have port 0, although clients cannot dial that. The server
+        // replaces it with the free port that it has bound, so the check of `advertise-rpc-addr` is
+        // skipped then.
         let has_free_port = self.network.client_urls.first().is_some_and(|url| url.ends_with(":0"));
         let (key, problem) = if !is_name(&member.node_name) {
             ("node-name", invalid_name_message(&member.node_name))

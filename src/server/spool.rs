@@ -44,7 +44,8 @@ impl LineSpool {
         if queue.unwritten_bytes + line.len() > self.max_bytes {
             return self.count_dropped(1);
         }
-        // Wake the thread that writes the lines only if it has nothing left to write, and so may be asleep. Otherwise it checks the queue again after its current write.
+        // Wake the thread that writes the lines only if it has nothing left to write, and so may be
+        // asleep. Otherwise it checks the queue again after its current write.
         if queue.unwritten_bytes == 0 {
             self.changed.notify_all();
         }

@@ -25,9 +25,13 @@ const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 pub(super) struct TlsContexts {
     pub(super) clients: Option<Arc<TlsContext>>,
     pub(super) peers: Option<Arc<TlsContext>>,
-    /// The hosts in the URLs that this server advertises to clients. A warning is logged if the certificate of the client port is valid for none of them, because clients that dial them would reject it.
+    /// The hosts in the URLs that this server advertises to clients. A warning is logged if the
+    /// certificate of the client port is valid for none of them, because clients that dial them
+    /// would reject it.
     hosts: Vec<String>,
-    /// True if the [`CertificateReloader`] has repeatedly found that the certificate or key files on disk would prevent a restart. The server keeps running, and reports a warning so that the operator can fix them first.
+    /// True if the [`CertificateReloader`] has repeatedly found that the certificate or key files
+    /// on disk would prevent a restart. The server keeps running, and reports a warning so that the
+    /// operator can fix them first.
     has_unusable_files: Arc<AtomicBool>,
 }
 
@@ -53,7 +57,9 @@ impl TlsContexts {
         all
     }
 
-    /// Returns the current problems with the server's certificates: its own or a CA's expires soon, none of the advertised client hosts is covered, or the files would prevent a restart. Returns `None` without TLS.
+    /// Returns the current problems with the server's certificates: its own or a CA's expires soon,
+    /// none of the advertised client hosts is covered, or the files would prevent a restart.
+    /// Returns `None` without TLS.
     pub(super) fn warnings(&self) -> Option<CertificateWarnings> {
         self.all().next()?;
         let now = UnixTime::now().as_secs();
@@ -93,13 +99,16 @@ impl TlsContexts {
 /// with them.
 struct CertificateReloader {
     contexts: TlsContexts,
-    /// True if the server has started with a certificate that peers would reject, which is allowed for the only member of a cluster. Such a certificate would then not prevent a restart either, so it causes no warning about unusable files.
+    /// True if the server has started with a certificate that peers would reject, which is allowed
+    /// for the only member of a cluster. Such a certificate would then not prevent a restart
+    /// either, so it causes no warning about unusable files.
     tolerates_rejection: bool,
     /// The error of the last reload, kept so that the same error is logged only once.
     error: Option<String>,
     /// The reason why a restart with the current files would fail.
     problem: Option<String>,
-    /// The number of consecutive reloads that have found the files unusable for a restart. The warning about them is raised only at `MAX_FAILED_RELOADS`.
+    /// The number of consecutive reloads that have found the files unusable for a restart. The
+    /// warning about them is raised only at `MAX_FAILED_RELOADS`.
     failed_reload_count: u32,
 }
 
@@ -131,7 +140,9 @@ impl CertificateReloader {
         }
     }
 
-    /// Reads the certificate and key files again, and uses any changed contents for new connections. If the files would prevent a restart at `MAX_FAILED_RELOADS` consecutive reloads, sets the flag that raises a warning.
+    /// Reads the certificate and key files again, and uses any changed contents for new
+    /// connections. If the files would prevent a restart at `MAX_FAILED_RELOADS` consecutive
+    /// reloads, sets the flag that raises a warning.
     fn reload(&mut self) {
         let results = Vec::from_iter(self.contexts.all().map(|tls| tls.reload()));
         if results.contains(&Ok(true)) {
@@ -147,7 +158,9 @@ impl CertificateReloader {
         // renew it at the next start.
         let mut given = self.contexts.all().zip(results).filter(|(tls, _)| !tls.is_self_signed());
         self.problem = given.find_map(|(_, result)| result.err());
-        // If the server runs with etcd's flags, a reload also accepts a certificate that peers would reject, although the next start would fail with it. Check for that here, so that the operator is warned before a restart.
+        // If the server runs with etcd's flags, a reload also accepts a certificate that peers
+        // would reject, although the next start would fail with it. Check for that here, so that
+        // the operator is warned before a restart.
         if self.problem.is_none() && !self.tolerates_rejection {
             self.problem = self.contexts.rejection_by_peers();
         }

@@ -30,7 +30,9 @@ use super::data_dir::source::{self, NOT_A_FILE};
 use super::error::ServeError;
 use crate::backup::{EtcdHashCheck, ProgressFn, VerifiedBackup};
 
-/// Returns whether `path` is an etcd database in a data directory that mökv has since taken over. Such a database lacks all writes since the migration from etcd, so commands warn before they use it as a backup.
+/// Returns whether `path` is an etcd database in a data directory that mökv has since taken over.
+/// Such a database lacks all writes since the migration from etcd, so commands warn before they use
+/// it as a backup.
 #[must_use]
 pub fn is_outdated(path: &Path) -> bool {
     let path = path.canonicalize().unwrap_or_default();

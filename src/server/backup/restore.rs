@@ -13,7 +13,9 @@ use crate::server::host::machine::random_u64;
 use crate::server::settings::ServerSettings;
 use crate::storage::ServerIdentity;
 
-/// Restores a backup into an empty data directory. All servers that are restored from the same backup form one cluster, which other servers can join. `target` has the member's memory limit, and the amount by which to raise the revision.
+/// Restores a backup into an empty data directory. All servers that are restored from the same
+/// backup form one cluster, which other servers can join. `target` has the member's memory limit,
+/// and the amount by which to raise the revision.
 ///
 /// # Errors
 /// When the data directory has data or cannot be written, or the backup exceeds the limits of

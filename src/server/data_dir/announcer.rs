@@ -13,10 +13,14 @@ use crate::rpc::peer::{PeerConfig, PeerError, PeerEvents, PeerTransport};
 use crate::runtime::{self, IoBackend};
 use crate::types::DiscoveryRequest;
 
-/// The handle of a thread that listens on the peer port while this server forces a new cluster from its own data. That work may block the start for minutes, so the thread tells each server that asks for this server's state that the recovery is in progress. Dropping the handle stops the thread and frees the port.
+/// The handle of a thread that listens on the peer port while this server forces a new cluster from
+/// its own data. That work may block the start for minutes, so the thread tells each server that
+/// asks for this server's state that the recovery is in progress. Dropping the handle stops the
+/// thread and frees the port.
 pub(in crate::server) struct RecoveryAnnouncer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
-/// Answers each peer that asks for this server's state with the same encoded reply, which says that this server is forcing a new cluster from its own data.
+/// Answers each peer that asks for this server's state with the same encoded reply, which says that
+/// this server is forcing a new cluster from its own data.
 struct AnnouncementHandler(Bytes);
 
 impl RecoveryAnnouncer {

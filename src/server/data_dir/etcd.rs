@@ -30,7 +30,9 @@ const WAL_HEAD_BYTES: u64 = 1 << 20;
 /// etcd starts a new one soon after 64 MB.
 const MAX_CHECKSUM_BYTES: u64 = 128 << 20;
 
-/// Inspects the database and the WAL that etcd has left in the data directory `dir`, so that the start can decide whether to import them. Returns `None` if there are none. `wal_dir` is etcd's `--wal-dir`.
+/// Inspects the database and the WAL that etcd has left in the data directory `dir`, so that the
+/// start can decide whether to import them. Returns `None` if there are none. `wal_dir` is etcd's
+/// `--wal-dir`.
 pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdFiles>> {
     let database = dir.join(DATABASE);
     let logs = logs(&dir.join(WAL_DIR));
@@ -39,19 +41,24 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     }
 
     let data_checksum = if database.exists() { last_change_checksum(&database)? } else { 0 };
-    // Every start of etcd appends to its last WAL file. If the checksum of that file differs from the one that mökv recorded when it imported etcd's data, etcd has run here again since.
+    // Every start of etcd appends to its last WAL file. If the checksum of that file differs from
+    // the one that mökv recorded when it imported etcd's data, etcd has run here again since.
     let outer_log = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
     let log_checksum =
         logs.last().or(outer_log.as_ref()).map(|path| checksum(path)).transpose()?.unwrap_or(0);
     let is_restored = database.exists() && restored_member_id(dir, wal_dir).is_some();
     let fingerprint = data_checksum << 32 | log_checksum;
 
-    // etcd creates an empty database even if it then fails to start, either because mökv has put a file into the WAL directory to block it (`GUARD`), or because its cluster rejects a member without data. Such a database has nothing to import, so it is treated as absent.
+    // etcd creates an empty database even if it then fails to start, either because mökv has put a
+    // file into the WAL directory to block it (`GUARD`), or because its cluster rejects a member
+    // without data. Such a database has nothing to import, so it is treated as absent.
     let is_created =
         database.metadata().is_ok_and(|metadata| metadata.len() > 0) || dir.join(GUARD).exists();
     let is_empty = fingerprint == 0 && !is_restored && is_created;
 
-    // mökv 0.3.0 may have started here and ignored etcd's files. That release touches its identity file at each start, so compare modification times to detect whether etcd's WAL was written after that start.
+    // mökv 0.3.0 may have started here and ignored etcd's files. That release touches its identity
+    // file at each start, so compare modification times to detect whether etcd's WAL was written
+    // after that start.
     let [started_at, end_marked_at] =
         [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
@@ -69,7 +76,9 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     }))
 }
 
-/// Returns whether `wal_dir` (etcd's `--wal-dir`) has WAL files that belong to another data directory than `dir`. They belong to `dir` only if `dir` has an etcd database but no WAL of its own. mökv must not block an etcd of another directory from starting.
+/// Returns whether `wal_dir` (etcd's `--wal-dir`) has WAL files that belong to another data
+/// directory than `dir`. They belong to `dir` only if `dir` has an etcd database but no WAL of its
+/// own. mökv must not block an etcd of another directory from starting.
 pub(super) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
     let has_database =
         dir.join("member/snap").read_dir().is_ok_and(|mut entries| entries.next().is_some());
@@ -77,7 +86,11 @@ pub(super) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
     !lacks_log && !logs(wal_dir).is_empty()
 }
 
-/// Returns whether mökv's files in `dir` were copied without preserving their timestamps, so that their modification times cannot show whether mökv or etcd ran last. The test is that no two files overlap in the period from creation to last modification: a running server modifies several files over the same period, whereas a copy completes each file before it creates the next.
+/// Returns whether mökv's files in `dir` were copied without preserving their timestamps, so that
+/// their modification times cannot show whether mökv or etcd ran last. The test is that no two
+/// files overlap in the period from creation to last modification: a running server modifies
+/// several files over the same period, whereas a copy completes each file before it creates the
+/// next.
 fn has_lost_timestamps(dir: &Path) -> bool {
     let span = |entry: io::Result<DirEntry>| {
         let entry = entry.ok()?;
@@ -94,7 +107,9 @@ fn modified(path: PathBuf) -> Option<SystemTime> {
     path.metadata().and_then(|metadata| metadata.modified()).ok()
 }
 
-/// Returns a checksum of the key-value pair with the highest revision in an etcd database, or 0 if it has no keys. A later start compares it to detect that the database has changed since mökv imported it. A checksum of the whole file would change whenever etcd merely opens it.
+/// Returns a checksum of the key-value pair with the highest revision in an etcd database, or 0 if
+/// it has no keys. A later start compares it to detect that the database has changed since mökv
+/// imported it. A checksum of the whole file would change whenever etcd merely opens it.
 fn last_change_checksum(path: &Path) -> io::Result<u64> {
     let file = File::open(path).map_err(failed("read", path))?;
     let len_bytes = file.metadata()?.len();
@@ -110,7 +125,9 @@ fn last_change_checksum(path: &Path) -> io::Result<u64> {
     }
 }
 
-/// Returns the etcd member id that `etcdutl snapshot restore` has written into the WAL of the data directory `dir`. Returns `None` if the files do not come from such a restore, or if etcd has run on them since.
+/// Returns the etcd member id that `etcdutl snapshot restore` has written into the WAL of the data
+/// directory `dir`. Returns `None` if the files do not come from such a restore, or if etcd has run
+/// on them since.
 pub(super) fn restored_member_id(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
     let [path] = &own_logs(dir, wal_dir)[..] else { return None };
     let mut log = EtcdLog::default();
@@ -129,7 +146,9 @@ pub(super) fn read_member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Opti
         Err(_) => return Ok(None),
     };
 
-    // If the database has the alarm by which `mokv migrate freeze` stops etcd's writes, read the WAL from the applied index on. An entry that is not applied yet may clear that alarm, and the database then must not be imported.
+    // If the database has the alarm by which `mokv migrate freeze` stops etcd's writes, read the
+    // WAL from the applied index on. An entry that is not applied yet may clear that alarm, and the
+    // database then must not be imported.
     let paths = own_logs(dir, wal_dir);
     let applied = cluster.consistent_index;
     let first = paths.iter().rposition(|path| {
@@ -137,7 +156,8 @@ pub(super) fn read_member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Opti
     });
     let first = first.filter(|_| cluster.is_frozen() && database.ends_with(DATABASE));
 
-    // If `first` is `None`, no entries need to be checked, and only etcd's member id is needed. Every WAL file begins with that id, so the beginning of the last file is enough.
+    // If `first` is `None`, no entries need to be checked, and only etcd's member id is needed.
+    // Every WAL file begins with that id, so the beginning of the last file is enough.
     let mut log = EtcdLog::after(applied);
     let max_bytes = first.map_or(WAL_HEAD_BYTES, |_| u64::MAX);
     for path in &paths[first.unwrap_or(paths.len().saturating_sub(1))..] {
@@ -163,7 +183,8 @@ fn first_index(log: &Path) -> Option<u64> {
     u64::from_str_radix(log.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
 }
 
-/// Returns the WAL files of the etcd member whose data directory is `dir`, oldest first. They are taken from `dir/member/wal` or, if that has none, from `wal_dir`, which is etcd's `--wal-dir`.
+/// Returns the WAL files of the etcd member whose data directory is `dir`, oldest first. They are
+/// taken from `dir/member/wal` or, if that has none, from `wal_dir`, which is etcd's `--wal-dir`.
 fn own_logs(dir: &Path, wal_dir: Option<&Path>) -> Vec<PathBuf> {
     let dirs = [dir.join(WAL_DIR)].into_iter().chain(wal_dir.map(Path::to_owned));
     dirs.map(|dir| logs(&dir)).find(|logs| !logs.is_empty()).unwrap_or_default()
@@ -180,7 +201,9 @@ fn logs(dir: &Path) -> Vec<PathBuf> {
     logs
 }
 
-/// Returns a checksum of a file's name and contents, to detect later that etcd has changed the file. Reading stops at the first chunk that is all zeros, which is preallocated space. The result is never 0, because 0 stands for a missing file.
+/// Returns a checksum of a file's name and contents, to detect later that etcd has changed the
+/// file. Reading stops at the first chunk that is all zeros, which is preallocated space. The
+/// result is never 0, because 0 stands for a missing file.
 fn checksum(path: &Path) -> io::Result<u64> {
     const CHUNK_BYTES: u64 = 64 << 10;
     let mut hasher = crc32fast::Hasher::new();
@@ -195,7 +218,9 @@ fn checksum(path: &Path) -> io::Result<u64> {
     Ok(hasher.finalize().max(1).into())
 }
 
-/// Converts each member of the imported etcd cluster, except `own_id`, to an entry of mökv's member list. Each entry reserves the etcd member's id, name and peer URLs for the mökv server that will replace that member.
+/// Converts each member of the imported etcd cluster, except `own_id`, to an entry of mökv's member
+/// list. Each entry reserves the etcd member's id, name and peer URLs for the mökv server that will
+/// replace that member.
 pub(super) fn reservations(cluster: &StoredCluster, own_id: u64) -> Vec<MemberEntry> {
     let to_entry = |StoredMember { id, mut name, peer_urls, is_learner }| {
         name.truncate(name.floor_char_boundary(MAX_NODE_NAME_BYTES));

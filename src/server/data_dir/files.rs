@@ -19,7 +19,8 @@ use crate::storage::{BlockWrite, DiskOp, DiskReader, FileName};
 
 /// The file on which a server holds its lock.
 pub const LOCK_FILE: &str = "LOCK";
-/// A read of at least this size may log a progress line, so that the operator sees why a start is slow. Only the Raft log and snapshots are read in pieces this large.
+/// A read of at least this size may log a progress line, so that the operator sees why a start is
+/// slow. Only the Raft log and snapshots are read in pieces this large.
 const BULK_READ_BYTES: usize = 1 << 20;
 
 /// Blocking access to a data directory, for startup and for commands that work on a stopped server.
@@ -46,7 +47,9 @@ impl StdFiles {
         if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
     }
 
-    /// Removes other users' permissions from the member's files, because copying the files here may have made them accessible to everyone. The data directory itself keeps its mode, because it may hold files of other programs.
+    /// Removes other users' permissions from the member's files, because copying the files here may
+    /// have made them accessible to everyone. The data directory itself keeps its mode, because it
+    /// may hold files of other programs.
     pub(in crate::server) fn exclude_others(&self) {
         for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
             let names = self.list(member_dir.relative_path()).unwrap_or_default();
@@ -58,9 +61,14 @@ impl StdFiles {
         }
     }
 
-    /// Keeps an etcd that runs with `--wal-dir` from starting on data that mökv has taken over. mökv blocks etcd by a guard file in `member/wal`, but with that flag etcd looks for its WAL only in the given directory, so the file is copied there. Does nothing without the flag or the guard file.
+    /// Keeps an etcd that runs with `--wal-dir` from starting on data that mökv has taken over.
+    /// mökv blocks etcd by a guard file in `member/wal`, but with that flag etcd looks for its WAL
+    /// only in the given directory, so the file is copied there. Does nothing without the flag or
+    /// the guard file.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
-        // If `--wal-dir` has the WAL of another etcd data directory, do not put the file that blocks etcd there: the operator must be able to start that etcd to roll the migration back.
+        // If `--wal-dir` has the WAL of another etcd data directory, do not put the file that
+        // blocks etcd there: the operator must be able to start that etcd to roll the migration
+        // back.
         let own =
             self.etcd_wal_dir.as_ref().filter(|wal_dir| !etcd::is_foreign_log(&self.dir, wal_dir));
         let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
@@ -73,7 +81,10 @@ impl StdFiles {
         written.and_then(|()| sync(&path)).and_then(|()| sync(dir)).map_err(failed("write", &path))
     }
 
-    /// Returns whether `error`, from reading etcd's subdirectory `member`, can be ignored. That is so if access was denied, as when `member` belongs to etcd's user, and mökv's lock file is directly in the data directory. mökv then keeps its own files there too, and needs nothing from `member`.
+    /// Returns whether `error`, from reading etcd's subdirectory `member`, can be ignored. That is
+    /// so if access was denied, as when `member` belongs to etcd's user, and mökv's lock file is
+    /// directly in the data directory. mökv then keeps its own files there too, and needs nothing
+    /// from `member`.
     fn is_etcd_permission_error(&self, error: &io::Error) -> bool {
         error.kind() == io::ErrorKind::PermissionDenied && self.dir.join(LOCK_FILE).exists()
     }
@@ -129,7 +140,10 @@ impl DataDirFiles for StdFiles {
             FileOp::Storage(_, op) => execute_in(&path, op),
         };
 
-        // A sync of `member/wal` follows the creation of the guard file, which keeps etcd from starting on data that mökv has taken over. Copy that file to etcd's `--wal-dir` now. Only a full disk is an error here: a `--wal-dir` that this user can never write must not prevent the start, and is logged later.
+        // A sync of `member/wal` follows the creation of the guard file, which keeps etcd from
+        // starting on data that mökv has taken over. Copy that file to etcd's `--wal-dir` now. Only
+        // a full disk is an error here: a `--wal-dir` that this user can never write must not
+        // prevent the start, and is logged later.
         if matches!(op, FileOp::SyncDir(dir) if dir == etcd::WAL_DIR)
             && let Err(error) = self.guard_wal_dir()
             && error.kind() == io::ErrorKind::StorageFull
@@ -161,7 +175,9 @@ impl DataDirFiles for StdFiles {
     }
 }
 
-/// Returns the directory that holds the member's log and snapshots within the data directory `dir`. That is `dir/member/mokv`, the layout that suits etcd's tools, if the member's files are there, and otherwise `dir` itself.
+/// Returns the directory that holds the member's log and snapshots within the data directory `dir`.
+/// That is `dir/member/mokv`, the layout that suits etcd's tools, if the member's files are there,
+/// and otherwise `dir` itself.
 #[must_use]
 pub fn member_dir_of(dir: &Path) -> PathBuf {
     let files = StdFiles::at(dir);

@@ -48,7 +48,10 @@ impl DataDirLockError {
 }
 
 impl DataDirLock {
-    /// Takes the exclusive lock on the `LOCK` file in `member_dir`, and adds it to the locks held. `member_dir` has the member's log and snapshots, and is the data directory `dir` or a subdirectory of it. Creates both directories if they do not exist, and does nothing if the lock is already held.
+    /// Takes the exclusive lock on the `LOCK` file in `member_dir`, and adds it to the locks held.
+    /// `member_dir` has the member's log and snapshots, and is the data directory `dir` or a
+    /// subdirectory of it. Creates both directories if they do not exist, and does nothing if the
+    /// lock is already held.
     pub(in crate::server) fn add(
         &mut self,
         dir: &Path,

@@ -47,19 +47,24 @@ pub fn has_data(dir: &Path) -> bool {
         .map_or(dir.is_dir(), |state| state.has_data)
 }
 
-/// Returns whether `dir` belonged to a member that has since moved its log and snapshots aside into a subdirectory, as a member does when it is removed from its cluster.
+/// Returns whether `dir` belonged to a member that has since moved its log and snapshots aside into
+/// a subdirectory, as a member does when it is removed from its cluster.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
     DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir)
         .is_ok_and(|state| state.is_former_member)
 }
 
-/// Returns whether the member in `dir` is fenced, which means that it must not start. A member is fenced once it learns that an operator has replaced its cluster by forcing a new one from another member's data.
+/// Returns whether the member in `dir` is fenced, which means that it must not start. A member is
+/// fenced once it learns that an operator has replaced its cluster by forcing a new one from
+/// another member's data.
 pub(super) fn is_fenced(dir: &Path) -> bool {
     DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_fenced())
 }
 
-/// Returns whether the data directory already identifies the server's cluster or its members. If so, the server can start without an initial member list in its settings, such as `--initial-cluster`.
+/// Returns whether the data directory already identifies the server's cluster or its members. If
+/// so, the server can start without an initial member list in its settings, such as
+/// `--initial-cluster`.
 #[must_use]
 pub fn has_member_list(settings: &ServerSettings) -> bool {
     let state = DataDirScan::read(&StdFiles::new(settings), MemberDir::DataDir);
@@ -72,7 +77,9 @@ pub fn is_from_etcd(settings: &ServerSettings) -> bool {
     [DATABASE, OUTDATED_DATABASE].iter().any(|name| settings.data_dir.join(name).exists())
 }
 
-/// Lets the member in `dir` start again after it has stopped because an operator forced a new cluster from another member's data. Removes the marker file that blocks its start, and returns false if there is none.
+/// Lets the member in `dir` start again after it has stopped because an operator forced a new
+/// cluster from another member's data. Removes the marker file that blocks its start, and returns
+/// false if there is none.
 ///
 /// # Errors
 /// When `dir` has no member, a server uses it, or it cannot be written.

@@ -13,7 +13,9 @@ use crate::runtime;
 use crate::service::CallId;
 use crate::types::QuotaState;
 
-/// Remembers whether the store's size quota was last seen as enforced, or as waived because the store already exceeded it when it was set. Each change is thus logged or written to disk only once.
+/// Remembers whether the store's size quota was last seen as enforced, or as waived because the
+/// store already exceeded it when it was set. Each change is thus logged or written to disk only
+/// once.
 pub(in crate::server) struct QuotaStateTracker {
     state: Cell<QuotaState>,
 }
@@ -23,7 +25,9 @@ impl QuotaStateTracker {
         QuotaStateTracker { state: Cell::new(state) }
     }
 
-    /// Reacts if the state of the store's size quota has changed since the last call. Warns if a new quota is waived because the store already exceeds it. Once the quota is enforced, writes a marker file, so that a restart does not waive it again.
+    /// Reacts if the state of the store's size quota has changed since the last call. Warns if a
+    /// new quota is waived because the store already exceeds it. Once the quota is enforced, writes
+    /// a marker file, so that a restart does not waive it again.
     pub(in crate::server) fn update(
         &self,
         replica: &Replica<CallId>,

@@ -37,7 +37,9 @@ pub(in crate::server) fn open(
     Ok(backup::VerifiedBackup::open(file, hash_check, machine::memory_limit_bytes(0), progress)?)
 }
 
-/// Reads the etcd database in `dir` for an import. It must come from `etcdutl snapshot restore`, or from an etcd whose writes `mokv migrate freeze` has stopped. `max_memory_bytes` is the member's memory limit, which limits how many old revisions are kept.
+/// Reads the etcd database in `dir` for an import. It must come from `etcdutl snapshot restore`, or
+/// from an etcd whose writes `mokv migrate freeze` has stopped. `max_memory_bytes` is the member's
+/// memory limit, which limits how many old revisions are kept.
 pub(super) fn import(
     dir: &Path,
     wal_dir: Option<&Path>,
@@ -56,7 +58,9 @@ pub(super) fn import(
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
     let mut target = RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
     let (own_id, etcd_id, origin) = if let Some(own_id) = etcd::restored_member_id(dir, wal_dir) {
-        // `origin` is a hash of the backup and of `target.bump`, the amount by which the import raises the revision. Only members with equal hashes form a cluster. Compute it before setting `bump`, which depends on each member's clock and could make the hashes differ.
+        // `origin` is a hash of the backup and of `target.bump`, the amount by which the import
+        // raises the revision. Only members with equal hashes form a cluster. Compute it before
+        // setting `bump`, which depends on each member's clock and could make the hashes differ.
         let origin = verified.origin(&target);
         target.bump = verified.bump_after_etcdutl(machine::unix_ms());
         (own_id, 0, origin)
@@ -77,7 +81,9 @@ fn log_progress(stage: &'static str, bytes: u64, total_bytes: u64) {
     }
 }
 
-/// Converts a verified `backup` into the data that a restore writes to a new data directory. `target` decides what is left out, such as old revisions that do not fit into the member's memory limit.
+/// Converts a verified `backup` into the data that a restore writes to a new data directory.
+/// `target` decides what is left out, such as old revisions that do not fit into the member's
+/// memory limit.
 pub(in crate::server) fn select(
     backup: backup::VerifiedBackup,
     target: &RestoreTarget,

@@ -29,12 +29,14 @@ use crate::server::shared::{ServerPhase, SharedServerState};
 /// The timeout for resolving the names of the seeds and the other members.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The reason why the server's startup has ended before Raft could run. It deliberately does not implement `Error`, so that `?` cannot box it and every caller must handle each case.
+/// The reason why the server's startup has ended before Raft could run. It deliberately does not
+/// implement `Error`, so that `?` cannot box it and every caller must handle each case.
 #[derive(Debug)]
 pub(in crate::server) enum NotStarted {
     /// A signal has ended the start.
     Stopped,
-    /// The state of the data directory forbids a start, for example because its files are corrupt or need a later release. The error says what the operator must do.
+    /// The state of the data directory forbids a start, for example because its files are corrupt
+    /// or need a later release. The error says what the operator must do.
     Rejected(StartError),
     /// The runtime or the peer port has failed.
     Failed(ServeError),
@@ -46,9 +48,11 @@ impl NotStarted {
     }
 }
 
-/// Runs the startup state machine, and blocks until it yields the initial state of the replica. Opens the peer port in the meantime if the startup has to query other servers.
+/// Runs the startup state machine, and blocks until it yields the initial state of the replica.
+/// Opens the peer port in the meantime if the startup has to query other servers.
 ///
-/// If the startup has forced a new cluster from this member's data, also returns the thread that reports this to the peers. That thread holds the peer port until it is dropped.
+/// If the startup has forced a new cluster from this member's data, also returns the thread that
+/// reports this to the peers. That thread holds the peer port until it is dropped.
 pub(in crate::server) fn start(
     startup: StartSequence,
     settings: &ServerSettings,
@@ -65,7 +69,9 @@ pub(in crate::server) fn start(
     let mut files = StdFiles::new(settings);
 
     loop {
-        // If the startup has decided to force a new cluster from this member's data, the next `advance` may block for minutes. Meanwhile, a separate thread tells the peers that the recovery is in progress.
+        // If the startup has decided to force a new cluster from this member's data, the next
+        // `advance` may block for minutes. Meanwhile, a separate thread tells the peers that the
+        // recovery is in progress.
         let announcement = driver.startup.borrow().fixed_response();
         let announcer = announcement.map(|reply| RecoveryAnnouncer::start(peers.clone(), reply));
         let announcer = announcer.transpose().map_err(NotStarted::failed)?;
@@ -74,7 +80,8 @@ pub(in crate::server) fn start(
         }
         drop(announcer);
 
-        // `advance` cannot continue without replies from other servers, so open the peer port and query them.
+        // `advance` cannot continue without replies from other servers, so open the peer port and
+        // query them.
         if let Some(tls) = &peers.tls {
             tls.set_members(driver.startup.borrow().extra_addrs());
         }
@@ -92,7 +99,8 @@ pub(in crate::server) fn start(
     }
 }
 
-/// Connects the startup state machine, which does no network I/O itself, to the peer port: sends its queries to other servers, and passes it their requests and replies.
+/// Connects the startup state machine, which does no network I/O itself, to the peer port: sends
+/// its queries to other servers, and passes it their requests and replies.
 struct StartupDriver {
     startup: RefCell<StartSequence>,
     hosts: Rc<HostCache>,
@@ -100,7 +108,9 @@ struct StartupDriver {
 }
 
 impl StartupDriver {
-    /// Runs the startup state machine until it completes or needs a reply from another server, and logs its events. Returns the replica's initial state if the startup is complete, and `None` otherwise.
+    /// Runs the startup state machine until it completes or needs a reply from another server, and
+    /// logs its events. Returns the replica's initial state if the startup is complete, and `None`
+    /// otherwise.
     fn advance(&self, files: &mut StdFiles) -> Result<Option<ReplicaStart>, NotStarted> {
         let _extension = TimeoutExtension::begin(Duration::ZERO);
         let mut startup = self.startup.borrow_mut();
@@ -112,7 +122,10 @@ impl StartupDriver {
         replica_start.map_err(NotStarted::Rejected)
     }
 
-    /// Queries the other servers repeatedly until the startup is complete, and returns the replica's initial state. Returns `None` if the startup decides to force a new cluster from this member's data. The caller must then hand the peer port to a thread, because that step may block for minutes.
+    /// Queries the other servers repeatedly until the startup is complete, and returns the
+    /// replica's initial state. Returns `None` if the startup decides to force a new cluster from
+    /// this member's data. The caller must then hand the peer port to a thread, because that step
+    /// may block for minutes.
     async fn poll_peers(
         &self,
         files: &mut StdFiles,
@@ -123,7 +136,8 @@ impl StartupDriver {
         let mut seeds = ResolvedSeeds::pending();
         let mut unresolved = BTreeSet::new();
         while !shared.has_reached(ServerPhase::Draining) {
-            // Keep the liveness probe passing. Otherwise a supervisor such as Kubernetes would kill the server while it waits for the other servers.
+            // Keep the liveness probe passing. Otherwise a supervisor such as Kubernetes would kill
+            // the server while it waits for the other servers.
             shared.note_running();
 
             let mut names =

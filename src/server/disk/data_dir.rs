@@ -38,7 +38,10 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The maximum pause after freeing a chunk. It is short because the space may be needed soon.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The minimum size of one write of zeros when a new file is preallocated. Under light load, an append to the Raft log queues behind at most this many bytes. That delay must be short even on a very slow disk, because the log adapts to slow flushes by writing more at once, and would mistake the delay for one.
+/// The minimum size of one write of zeros when a new file is preallocated. Under light load, an
+/// append to the Raft log queues behind at most this many bytes. That delay must be short even on a
+/// very slow disk, because the log adapts to slow flushes by writing more at once, and would
+/// mistake the delay for one.
 const MIN_ZEROS_BYTES: u64 = 64 << 10;
 /// The maximum size of one write of zeros when a new file is preallocated.
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
@@ -98,7 +101,10 @@ impl AsyncDisk {
         let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
         let dir = self.dir.clone();
 
-        // `data_bytes` caches the total size of the files, and each completed disk op resets it to `None`. Store the placeholder `Some(0)` while the size is measured on another thread. If the placeholder is gone afterwards, an op has completed meanwhile, and the measured size is not cached because it may be outdated.
+        // `data_bytes` caches the total size of the files, and each completed disk op resets it to
+        // `None`. Store the placeholder `Some(0)` while the size is measured on another thread. If
+        // the placeholder is gone afterwards, an op has completed meanwhile, and the measured size
+        // is not cached because it may be outdated.
         let known_bytes = self.data_bytes.replace(Some(0));
         let measure = move || {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
@@ -111,7 +117,9 @@ impl AsyncDisk {
         self.data_bytes.update(|unchanged| unchanged.and(Some(used.data_bytes)));
 
         let Some((file, path, id)) = gone else { return Ok(used) };
-        // The file seemed to be gone, but one of this server's own disk ops may have renamed or removed it while the other thread was looking. Look again before reporting a fatal error. This second look does not yield, so no op can interfere.
+        // The file seemed to be gone, but one of this server's own disk ops may have renamed or
+        // removed it while the other thread was looking. Look again before reporting a fatal error.
+        // This second look does not yield, so no op can interfere.
         if !self.needed.borrow().contains(&file) || id != self.id(file) || !is_gone(&path, id) {
             return Ok(used);
         }
@@ -134,7 +142,8 @@ impl AsyncDisk {
             DiskOp::WriteDurable(write) => {
                 self.logged_bytes.update(|bytes| bytes + write.padded_bytes as u64);
                 self.write(write).await?;
-                // A write to a file that is opened with `O_DSYNC` is already durable when it completes. Any other file needs an explicit sync.
+                // A write to a file that is opened with `O_DSYNC` is already durable when it
+                // completes. Any other file needs an explicit sync.
                 if uses_dsync(&write.file) { Ok(()) } else { self.sync(write.file).await }
             }
             DiskOp::Sync { file } => self.sync(*file).await,
@@ -252,9 +261,14 @@ impl AsyncDisk {
         Ok(())
     }
 
-    /// Preallocates `file`, usually the next segment of the Raft log, by writing `len_bytes` of zeros.
+    /// Preallocates `file`, usually the next segment of the Raft log, by writing `len_bytes` of
+    /// zeros.
     ///
-    /// The size of each write follows the load, because a saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, heavy appends would fill the current segment before the next one is ready, and all client writes would stall. Each write of zeros is therefore twice as large as what was appended to the log since the previous one. Before the first segment exists, no append can be delayed, so the maximum size is used.
+    /// The size of each write follows the load, because a saturated disk is shared in proportion to
+    /// the bytes in flight. With small writes of zeros, heavy appends would fill the current
+    /// segment before the next one is ready, and all client writes would stall. Each write of zeros
+    /// is therefore twice as large as what was appended to the log since the previous one. Before
+    /// the first segment exists, no append can be delayed, so the maximum size is used.
     async fn write_zeros(&self, file: &runtime::DirectFile, len_bytes: u64) -> io::Result<()> {
         let has_log = self.needed.borrow().iter().any(|name| matches!(name, FileName::Segment(_)));
         let min_chunk_bytes = if has_log { MIN_ZEROS_BYTES } else { MAX_ZEROS_BYTES };
@@ -349,7 +363,9 @@ impl AsyncDisk {
     fn keep_open(&self, file: FileName, open: Rc<runtime::DirectFile>) {
         let mut files = self.open.borrow_mut();
         if files.len() >= MAX_OPEN_FILES {
-            // Close the file that is least likely to be needed again. The order of `FileName` approximates that: the files with the identity and the vote, which rarely change, sort first, and the oldest log segments follow.
+            // Close the file that is least likely to be needed again. The order of `FileName`
+            // approximates that: the files with the identity and the vote, which rarely change,
+            // sort first, and the oldest log segments follow.
             files.pop_first();
         }
         files.insert(file, open);
@@ -371,7 +387,9 @@ impl AsyncDisk {
         self.needed.borrow_mut().extend(Some(file).filter(is_needed_for_restart));
     }
 
-    /// Returns the device and inode numbers of `file`, by which `inspect` detects that another program has replaced it. Returns `None` if the file is not open, because some filesystems renumber the inodes of closed files.
+    /// Returns the device and inode numbers of `file`, by which `inspect` detects that another
+    /// program has replaced it. Returns `None` if the file is not open, because some filesystems
+    /// renumber the inodes of closed files.
     fn id(&self, file: FileName) -> Option<(u64, u64)> {
         self.open.borrow().get(&file).map(|open| open.id)
     }
@@ -386,7 +404,8 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     space_bytes(dir).map(|[free_bytes, _]| free_bytes)
 }
 
-/// Returns the free and the total bytes of the filesystem that contains `dir`. Returns `None` if `statvfs` fails or reports no blocks, as it does for ramfs.
+/// Returns the free and the total bytes of the filesystem that contains `dir`. Returns `None` if
+/// `statvfs` fails or reports no blocks, as it does for ramfs.
 fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
@@ -463,7 +482,8 @@ fn start_freeing() -> io::Result<Sender<File>> {
                 let started = Instant::now();
                 len_bytes = len_bytes.saturating_sub(FREE_CHUNK_BYTES);
                 if file.set_len(len_bytes).is_err() {
-                    // Stop truncating. The remaining blocks are freed all at once when the file is closed.
+                    // Stop truncating. The remaining blocks are freed all at once when the file is
+                    // closed.
                     break;
                 }
                 thread::sleep(MAX_FREE_PAUSE.min(started.elapsed() * FREE_PAUSE_FACTOR));
@@ -474,7 +494,9 @@ fn start_freeing() -> io::Result<Sender<File>> {
     Ok(sender)
 }
 
-/// Returns whether `op`, which failed with `error`, may be retried instead of ending the process. That is so if the disk is full and no durable state depends on the op yet, as when it creates a file or writes an unfinished snapshot.
+/// Returns whether `op`, which failed with `error`, may be retried instead of ending the process.
+/// That is so if the disk is full and no durable state depends on the op yet, as when it creates a
+/// file or writes an unfinished snapshot.
 pub(crate) fn may_retry(op: &DiskOp, error: &io::Error) -> bool {
     error.kind() == ErrorKind::StorageFull && op.can_wait_for_space()
 }

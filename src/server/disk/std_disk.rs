@@ -55,7 +55,9 @@ impl StdDisk {
         );
         for name in names {
             let file = match open_to_write(&self.path(name)) {
-                // The server writes in place only to the log, the vote and the identity, which are the files that use `O_DSYNC`. It can replace, remove or just read any other file, so the start need not fail if such a file cannot be opened for writing.
+                // The server writes in place only to the log, the vote and the identity, which are
+                // the files that use `O_DSYNC`. It can replace, remove or just read any other file,
+                // so the start need not fail if such a file cannot be opened for writing.
                 Err(error) if is_unusable(&error) && !uses_dsync(&name) => continue,
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
                 Ok(file) => file,
@@ -143,9 +145,12 @@ fn is_open_for_writes(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Waits until the direct I/O writes that a killed process has left in flight on `file` are complete. It calls `fallocate`, which waits for them as a side effect. The file lock cannot reveal such writes if the process was mökv 0.4.0 or older, which takes no lock.
+/// Waits until the direct I/O writes that a killed process has left in flight on `file` are
+/// complete. It calls `fallocate`, which waits for them as a side effect. The file lock cannot
+/// reveal such writes if the process was mökv 0.4.0 or older, which takes no lock.
 ///
-/// Restores the file's modification time afterwards. In a directory of mökv 0.3.0, the start compares that time with etcd's files to find which program ran last.
+/// Restores the file's modification time afterwards. In a directory of mökv 0.3.0, the start
+/// compares that time with etcd's files to find which program ran last.
 fn wait_for_direct_writes(file: &File) -> io::Result<()> {
     let modified = file.metadata()?.modified()?;
     // Only the owner of a file can restore its modification time, so fail here, before `fallocate`
@@ -169,7 +174,9 @@ pub(super) fn read_range_and_evict(
 ) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let bytes = read_from(&file, offset, len_bytes)?;
-    // The page cache holds file data in folios of up to `CACHE_UNIT_BYTES`, and evicts only those that lie wholly in the given range. Start that much earlier, so that a folio that spans the previous read and this one is evicted too.
+    // The page cache holds file data in folios of up to `CACHE_UNIT_BYTES`, and evicts only those
+    // that lie wholly in the given range. Start that much earlier, so that a folio that spans the
+    // previous read and this one is evicted too.
     let start = offset.saturating_sub(CACHE_UNIT_BYTES);
     if let Some(len) = NonZeroU64::new(offset + bytes.len() as u64 - start) {
         // A failure is harmless: the kernel drops the pages anyway when it needs the memory.
@@ -195,7 +202,8 @@ pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
     {
         return Err(error.into());
     }
-    // `POSIX_FADV_DONTNEED` evicts the clean pages from the cache, and also starts the writeback of the dirty ones. A failure is harmless, because the caller syncs the file when it is complete.
+    // `POSIX_FADV_DONTNEED` evicts the clean pages from the cache, and also starts the writeback of
+    // the dirty ones. A failure is harmless, because the caller syncs the file when it is complete.
     let _ = fadvise(file, 0, NonZeroU64::new(written.end), Advice::DontNeed);
     Ok(())
 }
@@ -228,7 +236,10 @@ pub(super) fn classify_read(error: io::Error) -> io::Error {
     }
 }
 
-/// Returns whether `file` is opened with `O_DSYNC`. That applies to the log, the vote and the identity, because each write to them must be durable before the server acts on it. Other files are written as a whole and synced once. The exception is `log-end`, which records where the durable log ends, and is synced after each of its occasional writes.
+/// Returns whether `file` is opened with `O_DSYNC`. That applies to the log, the vote and the
+/// identity, because each write to them must be durable before the server acts on it. Other files
+/// are written as a whole and synced once. The exception is `log-end`, which records where the
+/// durable log ends, and is synced after each of its occasional writes.
 pub(super) fn uses_dsync(file: &FileName) -> bool {
     match file {
         FileName::Identity | FileName::HardState | FileName::Segment(_) => true,

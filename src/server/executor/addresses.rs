@@ -21,7 +21,10 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(500);
 /// How long after its start a server without a leader warns that its own address may be the cause.
 const ADVICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Logs advice once if this server still has no leader shortly after its start, and the peer address that it advertises may be the cause. The usual warning about a lost majority does not cover this case: a server with an outdated address can still dial a majority of the voters, although the leader cannot dial it.
+/// Logs advice once if this server still has no leader shortly after its start, and the peer
+/// address that it advertises may be the cause. The usual warning about a lost majority does not
+/// cover this case: a server with an outdated address can still dial a majority of the voters,
+/// although the leader cannot dial it.
 pub(super) async fn warn_if_leaderless(driver: Rc<ReplicaDriver>) {
     AsyncTimer::new(ADVICE_DELAY).await;
     let replica = driver.replica();
@@ -44,7 +47,10 @@ pub(super) fn trust_members(driver: &ReplicaDriver, tls: &TlsContext, seeds: &[S
     tls.set_members(members.chain(listed).chain(seeds.iter().cloned()));
 }
 
-/// Restarts the server once `member update` has corrected its peer address. This applies if the address that it advertises (`current`) does not reach its own listeners, but its address in the Raft configuration now does. The restart is needed because the advertised address is chosen only at startup.
+/// Restarts the server once `member update` has corrected its peer address. This applies if the
+/// address that it advertises (`current`) does not reach its own listeners, but its address in the
+/// Raft configuration now does. The restart is needed because the advertised address is chosen only
+/// at startup.
 pub(super) async fn restart_on_address_change(
     driver: Rc<ReplicaDriver>,
     settings: PeerSettings,
@@ -54,10 +60,15 @@ pub(super) async fn restart_on_address_change(
     let mut last_checked = None;
     while !current.leads_here() {
         let stored_entry = StoredMemberEntry::of(driver.replica().raft().configuration(), node);
-        // Wait between reading this member's address from the Raft configuration and restarting for it. That gives the configuration change time to become durable, and `member update` time to send its response.
+        // Wait between reading this member's address from the Raft configuration and restarting for
+        // it. That gives the configuration change time to become durable, and `member update` time
+        // to send its response.
         AsyncTimer::new(INTERVAL).await;
 
-        // If the advertised host name resolves to another machine, this data directory may be a copy of a running member's, or the member may have moved here before DNS was updated. Keep resolving the name in that case, even if the member's address in the Raft configuration is unchanged.
+        // If the advertised host name resolves to another machine, this data directory may be a
+        // copy of a running member's, or the member may have moved here before DNS was updated.
+        // Keep resolving the name in that case, even if the member's address in the Raft
+        // configuration is unchanged.
         let awaits_dns = match current.locality {
             AddressLocality::Local | AddressLocality::Unknown => false,
             AddressLocality::Foreign => driver.replica().may_be_copy(),

@@ -31,14 +31,18 @@ impl ServiceBackend for ReplicaDriver {
 }
 
 impl ReplicaDriver {
-    /// Passes a batch of messages from another executor (event-loop thread), such as the requests of its client connections, to the service that handles client calls. Then executes the resulting actions.
+    /// Passes a batch of messages from another executor (event-loop thread), such as the requests
+    /// of its client connections, to the service that handles client calls. Then executes the
+    /// resulting actions.
     pub(super) fn receive(&self, messages: Vec<ExecutorMessage>) {
         self.service.borrow_mut().receive(messages, self.now_ms());
         self.has_input.raise();
         self.execute_service_actions();
     }
 
-    /// Processes the client calls that are ready to make progress, until the process ends. Yields after each `WORK_SLICE`, so that a backlog of calls does not delay Raft and I/O on this thread.
+    /// Processes the client calls that are ready to make progress, until the process ends. Yields
+    /// after each `WORK_SLICE`, so that a backlog of calls does not delay Raft and I/O on this
+    /// thread.
     pub(super) async fn run_calls(self: Rc<Self>) {
         loop {
             self.has_work.wait().await;
@@ -74,7 +78,9 @@ impl ReplicaDriver {
         }
     }
 
-    /// Performs the I/O that the state machine for client calls has queued, such as delivering responses, messaging other threads and logging. Then wakes the `run_calls` task if a client call is ready to make progress.
+    /// Performs the I/O that the state machine for client calls has queued, such as delivering
+    /// responses, messaging other threads and logging. Then wakes the `run_calls` task if a client
+    /// call is ready to make progress.
     pub(super) fn execute_service_actions(&self) {
         let next = || self.service.borrow_mut().poll();
         while let Some(action) = next() {

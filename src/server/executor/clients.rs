@@ -17,12 +17,15 @@ use crate::service::ExecutorLayout;
 /// One executor's share of the client ports: the connections that are assigned to it.
 pub(super) struct ExecutorClients {
     incoming: IncomingConnections,
-    /// Accepts all client connections of the server, and distributes them among the executors (event-loop threads). It is `Some` only on the first executor that serves clients.
+    /// Accepts all client connections of the server, and distributes them among the executors
+    /// (event-loop threads). It is `Some` only on the first executor that serves clients.
     acceptor: Option<ClientAcceptor>,
 }
 
 impl ExecutorClients {
-    /// Creates one `ExecutorClients` for each executor (event-loop thread) that serves clients, keyed by the executor's index. `inherited` has the client connections that this process kept open when it restarted itself by `exec`.
+    /// Creates one `ExecutorClients` for each executor (event-loop thread) that serves clients,
+    /// keyed by the executor's index. `inherited` has the client connections that this process kept
+    /// open when it restarted itself by `exec`.
     pub(super) fn for_all_executors(
         layout: ExecutorLayout,
         max_connections: usize,

@@ -22,12 +22,14 @@ pub(in crate::server) struct ExecutorContext {
     pub(in crate::server) port: PortConfig,
     pub(in crate::server) tls: TlsContexts,
     pub(in crate::server) limits: ClientLimits,
-    /// If true, a server that detects corruption in its own files or store restarts, and replaces its data with a copy from the other members. Otherwise it exits.
+    /// If true, a server that detects corruption in its own files or store restarts, and replaces
+    /// its data with a copy from the other members. Otherwise it exits.
     pub(in crate::server) may_heal: bool,
     pub(in crate::server) flag_names: FlagNames,
     /// The seed for hashing keys. It is secret, so that clients cannot craft hash collisions.
     pub(in crate::server) hash_seed: u64,
     pub(in crate::server) bcrypt_pool: BcryptPool,
-    /// True if the peer port accepts a server without a trusted certificate. The server then warns when access control is turned on, because anyone could bypass it through that port.
+    /// True if the peer port accepts a server without a trusted certificate. The server then warns
+    /// when access control is turned on, because anyone could bypass it through that port.
     pub(in crate::server) peers_are_open: bool,
 }

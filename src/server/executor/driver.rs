@@ -96,11 +96,13 @@ pub(super) struct ReplicaDriver {
     pub(super) mesh: Rc<ExecutorMesh>,
     /// `host:port` of the configured seeds.
     seeds: Vec<String>,
-    /// The seed host names that the last DNS lookup could not resolve. They are kept so that a name is not logged again while it keeps failing.
+    /// The seed host names that the last DNS lookup could not resolve. They are kept so that a name
+    /// is not logged again while it keeps failing.
     unresolved: RefCell<BTreeSet<String>>,
     /// True while a lookup of the seeds is in progress.
     is_resolving: Cell<bool>,
-    /// The peer address that this server advertises. It is removed from the seeds before they are resolved, so that the server does not contact itself.
+    /// The peer address that this server advertises. It is removed from the seeds before they are
+    /// resolved, so that the server does not contact itself.
     advertised_addr: String,
 }
 
@@ -159,12 +161,15 @@ impl ReplicaDriver {
             }
         }
 
-        // Make `now_ms` count from here. The replica measures on that clock how long it has searched for a cluster, and the time that the writes above have waited for disk space must not count towards that.
+        // Make `now_ms` count from here. The replica measures on that clock how long it has
+        // searched for a cluster, and the time that the writes above have waited for disk space
+        // must not count towards that.
         driver.started = Instant::now();
         Ok(Rc::new(driver))
     }
 
-    /// Loads the key-value store from the disk, and only then opens the connections to the peers. `announcer` is the thread, if any, that answers on the peer port until then.
+    /// Loads the key-value store from the disk, and only then opens the connections to the peers.
+    /// `announcer` is the thread, if any, that answers on the peer port until then.
     pub(super) async fn recover(
         self: &Rc<Self>,
         config: PeerConfig,
@@ -208,10 +213,15 @@ impl ReplicaDriver {
         }
     }
 
-    /// Lets client calls from the other executors (event-loop threads) run while the store applies a large command in several steps. Each such call passes through three tasks on this executor. Without these yields, each of the three tasks would have to wait for one more step of the command.
+    /// Lets client calls from the other executors (event-loop threads) run while the store applies
+    /// a large command in several steps. Each such call passes through three tasks on this
+    /// executor. Without these yields, each of the three tasks would have to wait for one more step
+    /// of the command.
     async fn yield_to_workers(&self) {
         if self.replica().store().is_paused() && !self.mesh.layout().workers().is_empty() {
-            // The first yield lets this thread receive the messages from the other executors. The second lets the tasks that those messages have woken run, for one scheduler time slice at most.
+            // The first yield lets this thread receive the messages from the other executors. The
+            // second lets the tasks that those messages have woken run, for one scheduler time
+            // slice at most.
             runtime::yield_to_io().await;
             runtime::yield_to_io().await;
         }
@@ -246,9 +256,11 @@ impl ReplicaDriver {
         or(self.has_input.wait(), timer).await;
     }
 
-    /// Stops the replica gracefully, and waits until it has no pending requests and has given up any leadership.
+    /// Stops the replica gracefully, and waits until it has no pending requests and has given up
+    /// any leadership.
     ///
-    /// The shutdown cancels waiting `Lock` and `Campaign` calls, which must then delete their keys, or these would block other clients. The replica is stopped only after those deletes.
+    /// The shutdown cancels waiting `Lock` and `Campaign` calls, which must then delete their keys,
+    /// or these would block other clients. The replica is stopped only after those deletes.
     pub(super) async fn stop(&self) {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
             AsyncTimer::new(DRAIN_INTERVAL).await;
@@ -275,7 +287,9 @@ impl ReplicaDriver {
         u64::try_from(elapsed_ms).expect("a process runs for less than 2^64 ms")
     }
 
-    /// Lets the replica process its pending inputs, and executes the resulting disk writes, peer messages and client responses. Also updates the flags that the health probes read. Returns true if work remains, so that the caller must call it again without waiting for an input.
+    /// Lets the replica process its pending inputs, and executes the resulting disk writes, peer
+    /// messages and client responses. Also updates the flags that the health probes read. Returns
+    /// true if work remains, so that the caller must call it again without waiting for an input.
     fn advance(self: &Rc<Self>) -> bool {
         self.memory_monitor.report(&mut self.service.borrow_mut(), self.now_ms());
         let count = |response: &_, _: &_| self.context.metrics.count_response(response);
@@ -421,7 +435,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Deletes, in the background, the corrupt files that the server has moved aside. They are no longer needed, because it has now caught up with a copy of the data from the other members.
+    /// Deletes, in the background, the corrupt files that the server has moved aside. They are no
+    /// longer needed, because it has now caught up with a copy of the data from the other members.
     fn delete_corrupt_files(self: &Rc<Self>) {
         let driver = Rc::clone(self);
         let identity = self.replica().storage().identity();
@@ -441,7 +456,9 @@ impl ReplicaDriver {
         .detach();
     }
 
-    /// Deletes, in the background, the directories `quarantines`, to which the server moved its old data when it was removed from its cluster. They are no longer needed, because it has joined again and caught up.
+    /// Deletes, in the background, the directories `quarantines`, to which the server moved its old
+    /// data when it was removed from its cluster. They are no longer needed, because it has joined
+    /// again and caught up.
     fn delete_outdated_files(self: &Rc<Self>, quarantines: Vec<String>) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -514,7 +531,8 @@ impl ReplicaDriver {
                 }
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
             };
-            // Do not log `NotFound`, which is expected: an old snapshot may be deleted while it is still being read to send it to a follower.
+            // Do not log `NotFound`, which is expected: an old snapshot may be deleted while it is
+            // still being read to send it to a follower.
             if let Err(error) = &result
                 && error.kind() != ErrorKind::NotFound
             {
@@ -543,7 +561,9 @@ impl ReplicaDriver {
         Ok(chunk)
     }
 
-    /// Resolves the configured seed addresses and `members` through DNS, and passes the result to the replica. Uses a separate thread, because a lookup may block for seconds. Does nothing while an earlier lookup is in progress, because the replica asks again later.
+    /// Resolves the configured seed addresses and `members` through DNS, and passes the result to
+    /// the replica. Uses a separate thread, because a lookup may block for seconds. Does nothing
+    /// while an earlier lookup is in progress, because the replica asks again later.
     fn resolve_seeds(self: &Rc<Self>, members: Vec<String>) {
         if self.is_resolving.replace(true) {
             return;
@@ -556,7 +576,9 @@ impl ReplicaDriver {
         let reported = self.unresolved.take();
 
         runtime::spawn(async move {
-            // This is the result if no thread can be started for the DNS lookup. It marks every seed address as unresolved, because the replica would take an empty result to mean that no seeds are configured.
+            // This is the result if no thread can be started for the DNS lookup. It marks every
+            // seed address as unresolved, because the replica would take an empty result to mean
+            // that no seeds are configured.
             let all_unresolved = (
                 ResolvedSeeds { unresolved: seeds.clone(), ..ResolvedSeeds::default() },
                 BTreeSet::new(),

@@ -27,18 +27,26 @@ use std::collections::BTreeMap;
 
 use crate::types::{ClusterId, NodeId};
 
-/// How long a started server that is connected to a peer, but does not serve yet, waits before it logs that it is still a member. A removed member also has connections at first, so the wait gives the leader time to notify it of its removal. Bitnami's start script keeps the data directory once it sees that log line.
+/// How long a started server that is connected to a peer, but does not serve yet, waits before it
+/// logs that it is still a member. A removed member also has connections at first, so the wait
+/// gives the leader time to notify it of its removal. Bitnami's start script keeps the data
+/// directory once it sees that log line.
 const REMOVAL_NOTICE_TIMEOUT_MS: u64 = 5_000;
 
-/// Decides, once after each start, whether to log that this server is still a member or that another cluster has replaced its own. Bitnami's start script for etcd waits for such a line, and then keeps or deletes the data directory.
+/// Decides, once after each start, whether to log that this server is still a member or that
+/// another cluster has replaced its own. Bitnami's start script for etcd waits for such a line, and
+/// then keeps or deletes the data directory.
 #[derive(Default)]
 pub(super) struct FirstContact {
-    /// The first peer that this server has connected with since its start, and the time of that connection in milliseconds. `REMOVAL_NOTICE_TIMEOUT_MS` counts from then.
+    /// The first peer that this server has connected with since its start, and the time of that
+    /// connection in milliseconds. `REMOVAL_NOTICE_TIMEOUT_MS` counts from then.
     first_link: Option<(NodeId, u64)>,
     is_reported: bool,
 }
 
-/// What a server has learned about its membership after its start: either it has connected with a member of its own cluster, or another cluster answers at its members' addresses. It is logged in etcd's words, for start scripts that wait for them.
+/// What a server has learned about its membership after its start: either it has connected with a
+/// member of its own cluster, or another cluster answers at its members' addresses. It is logged in
+/// etcd's words, for start scripts that wait for them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ContactOutcome {
     Member(NodeId),
@@ -50,9 +58,13 @@ impl FirstContact {
         self.first_link.get_or_insert((peer, now_ms));
     }
 
-    /// Returns whether this server is still a member, or another cluster has replaced its own. Returns `None` while that is unknown, and after the result was returned once.
+    /// Returns whether this server is still a member, or another cluster has replaced its own.
+    /// Returns `None` while that is unknown, and after the result was returned once.
     ///
-    /// `taken` has each member at whose address a cluster that was restored from a backup keeps responding, with the id of that cluster. The server's cluster counts as replaced if the server has not connected with any member, and the voters outside `taken` are no majority. `is_majority` returns whether the voters that satisfy a predicate are a majority.
+    /// `taken` has each member at whose address a cluster that was restored from a backup keeps
+    /// responding, with the id of that cluster. The server's cluster counts as replaced if the
+    /// server has not connected with any member, and the voters outside `taken` are no majority.
+    /// `is_majority` returns whether the voters that satisfy a predicate are a majority.
     pub(super) fn poll(
         &mut self,
         is_serving: bool,

@@ -16,11 +16,14 @@ use crate::service::{ExecutorLayout, ExecutorMessage};
 
 /// The capacity of each executor's channel, in batches from all other executors.
 const MAX_BATCHES: usize = 1 << 10;
-/// The backpressure limit for messages between executors (event-loop threads). While this many messages wait to be sent to any one executor, the replica is not advanced, so that it produces no more.
+/// The backpressure limit for messages between executors (event-loop threads). While this many
+/// messages wait to be sent to any one executor, the replica is not advanced, so that it produces
+/// no more.
 const MAX_UNSENT_MESSAGES: usize = 64 << 10;
 /// The maximum capacity that is preallocated for a new batch, in messages.
 const RESERVED_MESSAGES: usize = 256;
-/// The interval at which `wait_for_capacity` checks whether the messages queued for other threads have fallen below `MAX_UNSENT_MESSAGES`, so that the replica may continue.
+/// The interval at which `wait_for_capacity` checks whether the messages queued for other threads
+/// have fallen below `MAX_UNSENT_MESSAGES`, so that the replica may continue.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// One executor's ends of the channels: a sender to each executor, and its own receiver.
@@ -39,7 +42,8 @@ pub(super) struct ExecutorMesh {
     pub(super) local: usize,
     /// The messages that are not sent yet, indexed by the receiving executor.
     batches: Vec<RefCell<Vec<ExecutorMessage>>>,
-    /// Wakes the task that sends the queued messages to the other executors. It is also raised when nothing is queued yet, but the `flush` callback of `connect` may have messages to add.
+    /// Wakes the task that sends the queued messages to the other executors. It is also raised when
+    /// nothing is queued yet, but the `flush` callback of `connect` may have messages to add.
     pub(super) has_messages: WakeSignal,
 }
 
@@ -63,7 +67,10 @@ impl ExecutorMesh {
         self.has_messages.raise();
     }
 
-    /// Waits until fewer than [`MAX_UNSENT_MESSAGES`] messages are queued for each other executor (event-loop thread). The replica's task calls this before each step, so that a slow executor causes backpressure instead of an unbounded queue. A message with several changes, events or results counts as that many.
+    /// Waits until fewer than [`MAX_UNSENT_MESSAGES`] messages are queued for each other executor
+    /// (event-loop thread). The replica's task calls this before each step, so that a slow executor
+    /// causes backpressure instead of an unbounded queue. A message with several changes, events or
+    /// results counts as that many.
     pub(super) async fn wait_for_capacity(&self) {
         let weight = |message: &ExecutorMessage| match message {
             ExecutorMessage::Changes(changes) => changes.len(),

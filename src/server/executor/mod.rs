@@ -128,7 +128,8 @@ async fn recover(
     Ok(driver)
 }
 
-/// Runs a worker: an event-loop thread that serves client connections and holds a part of the keys, but does not run Raft. Returns once the thread that runs Raft has stopped.
+/// Runs a worker: an event-loop thread that serves client connections and holds a part of the keys,
+/// but does not run Raft. Returns once the thread that runs Raft has stopped.
 async fn run_worker(
     mesh: Rc<ExecutorMesh>,
     channels: MeshChannels,
@@ -147,7 +148,8 @@ async fn run_worker(
     };
     runtime::spawn(every(PUBLISH_INTERVAL, report)).detach();
 
-    // Serve no clients until the replica's thread has loaded the store from the disk. This wait also ends if the server begins to stop before that.
+    // Serve no clients until the replica's thread has loaded the store from the disk. This wait
+    // also ends if the server begins to stop before that.
     context.shared.wait_for_phase(ServerPhase::Running).await;
     let result = clients.serve(context, &shard, TaskPriority::Consensus).await;
 
@@ -155,7 +157,8 @@ async fn run_worker(
     context.shared.enter(ServerPhase::Draining);
     mesh.send(SERVICE_EXECUTOR, ExecutorMessage::Drained);
 
-    // Keep this thread running until the replica has stopped. It holds a part of the keys, which client connections on the other threads may still read.
+    // Keep this thread running until the replica has stopped. It holds a part of the keys, which
+    // client connections on the other threads may still read.
     context.shared.wait_for_phase(ServerPhase::Stopped).await;
     result
 }
@@ -176,7 +179,9 @@ async fn run_replica(
     runtime::spawn_with_priority(TaskPriority::Clients, Rc::clone(&driver).run_calls()).detach();
     runtime::spawn(drain_on_stop(Rc::clone(&driver))).detach();
 
-    // Runs every `PUBLISH_INTERVAL`. It keeps the liveness probe passing, updates the wall clock for token expiry and the metrics, logs once whether the peers accept this server as a member, and answers a waiting `mokv recover`.
+    // Runs every `PUBLISH_INTERVAL`. It keeps the liveness probe passing, updates the wall clock
+    // for token expiry and the metrics, logs once whether the peers accept this server as a member,
+    // and answers a waiting `mokv recover`.
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.context.shared.note_running();

@@ -12,7 +12,9 @@ use super::mesh::{ExecutorMesh, MeshChannels};
 use crate::rpc::client_port::{OutputRouter, ServiceBackend};
 use crate::service::{CallId, CallInput, ClientLimits, ExecutorMessage, ShardAction, WorkerShard};
 
-/// Does the I/O for one shard, the part of the keys that a worker thread holds. It passes the shard the requests of that thread's client connections and the messages from other threads, and delivers the shard's output.
+/// Does the I/O for one shard, the part of the keys that a worker thread holds. It passes the shard
+/// the requests of that thread's client connections and the messages from other threads, and
+/// delivers the shard's output.
 pub(super) struct ShardDriver {
     mesh: Rc<ExecutorMesh>,
     shard: RefCell<WorkerShard>,
@@ -33,7 +35,8 @@ impl ShardDriver {
         })
     }
 
-    /// Starts the tasks that pass messages from the other executors (event-loop threads) to this thread's shard of the keys, and send the shard's messages to them.
+    /// Starts the tasks that pass messages from the other executors (event-loop threads) to this
+    /// thread's shard of the keys, and send the shard's messages to them.
     pub(super) fn connect(self: &Rc<Self>, channels: MeshChannels) {
         let receiver = Rc::clone(self);
         let sender = Rc::clone(self);
@@ -45,7 +48,8 @@ impl ShardDriver {
         self.mesh.connect(channels, receive, move || sender.step(WorkerShard::flush));
     }
 
-    /// Calls `input` on this thread's shard of the keys, and then executes what the shard has queued: responses to clients, messages to other threads, and the freeing of discarded data.
+    /// Calls `input` on this thread's shard of the keys, and then executes what the shard has
+    /// queued: responses to clients, messages to other threads, and the freeing of discarded data.
     pub(super) fn step(&self, input: impl FnOnce(&mut WorkerShard)) {
         input(&mut self.shard.borrow_mut());
         let next = || self.shard.borrow_mut().poll();

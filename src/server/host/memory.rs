@@ -29,7 +29,9 @@ pub(crate) struct ResidentMemoryMonitor {
 
 impl ResidentMemoryMonitor {
     pub(crate) fn open() -> ResidentMemoryMonitor {
-        // The startup has read whole log segments into buffers that are freed by now. Make jemalloc return these pages to the kernel, or they would count as resident memory while the store loads.
+        // The startup has read whole log segments into buffers that are freed by now. Make jemalloc
+        // return these pages to the kernel, or they would count as resident memory while the store
+        // loads.
         purge();
         let statm = File::open("/proc/self/statm").inspect_err(|error| {
             tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
@@ -37,23 +39,29 @@ impl ResidentMemoryMonitor {
         ResidentMemoryMonitor { statm: statm.ok(), measure_at_ms: Cell::new(0) }
     }
 
-    /// Measures the process's resident memory if a measurement is due, and passes it to the replica, which enforces the memory limit with it.
+    /// Measures the process's resident memory if a measurement is due, and passes it to the
+    /// replica, which enforces the memory limit with it.
     ///
-    /// Freed memory should not count, so jemalloc first releases the pages that have been free for a while. Near the limit, it releases all free pages, and the memory is measured again.
+    /// Freed memory should not count, so jemalloc first releases the pages that have been free for
+    /// a while. Near the limit, it releases all free pages, and the memory is measured again.
     pub(crate) fn report(&self, service: &mut ClientService, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
         decay();
 
-        // Even a server without keys uses `BASE_BYTES`. Charge that overhead against the memory limit only up to an eighth of the limit, so that a small limit still leaves space for keys.
+        // Even a server without keys uses `BASE_BYTES`. Charge that overhead against the memory
+        // limit only up to an eighth of the limit, so that a small limit still leaves space for
+        // keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
         let bytes = charged();
         service.replica_input(ReplicaInput::ResidentMemory(bytes), now_ms);
 
-        // Schedule the next measurement for the earliest time at which the process, growing by `GROWTH_BYTES_PER_MS`, could reach 3/4 of its memory limit. Measurements thus become more frequent as the limit gets closer.
+        // Schedule the next measurement for the earliest time at which the process, growing by
+        // `GROWTH_BYTES_PER_MS`, could reach 3/4 of its memory limit. Measurements thus become more
+        // frequent as the limit gets closer.
         let headroom_bytes = (6 * eighth_bytes).saturating_sub(bytes);
         let (min_ms, max_ms) = MEASURE_INTERVAL_MS.into_inner();
         let interval_ms = ((headroom_bytes / GROWTH_BYTES_PER_MS) as u64).clamp(min_ms, max_ms);

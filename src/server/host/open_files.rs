@@ -8,11 +8,16 @@ use crate::service::ClientLimits;
 /// The descriptors reserved for the server: 32 files of the data directory, six connections with
 /// each of eight peers, and the listeners, DNS lookups and metrics scrapes.
 const SERVER_FILES: usize = 102;
-/// The file descriptors reserved for each executor (event-loop thread). They cover its io_uring rings, and two client connections that are open in excess of the connection limit.
+/// The file descriptors reserved for each executor (event-loop thread). They cover its io_uring
+/// rings, and two client connections that are open in excess of the connection limit.
 const EXECUTOR_FILES: usize = 8;
-/// The largest number of executors (event-loop threads) that a server runs unless `shards` is set. File descriptors are always reserved for at least this many executors, so that moving to a machine with more cores does not lower the limit on client connections.
+/// The largest number of executors (event-loop threads) that a server runs unless `shards` is set.
+/// File descriptors are always reserved for at least this many executors, so that moving to a
+/// machine with more cores does not lower the limit on client connections.
 const MAX_DEFAULT_EXECUTORS: usize = 8;
-/// The number of file descriptors withheld from client connections if the open-file limit is high. Unlike the minimum reserve, it also suffices for a cluster of 32 members and for connection floods on the peer and metrics ports. It is capped at an eighth of the open-file limit.
+/// The number of file descriptors withheld from client connections if the open-file limit is high.
+/// Unlike the minimum reserve, it also suffices for a cluster of 32 members and for connection
+/// floods on the peer and metrics ports. It is capped at an eighth of the open-file limit.
 const LARGE_RESERVE_FILES: usize = 512;
 
 /// Raises the open-file limit as far as the process may, and returns the maximum number of client

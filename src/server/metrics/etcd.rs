@@ -168,7 +168,9 @@ impl PeerTrafficCounters {
         count(self.0.borrow_mut().entry(peer).or_default());
     }
 
-    /// Adds the bytes, send failures and round trips that were recorded for each peer since the last call to the Prometheus metrics with etcd's names. Removes the time series of peers that are no longer members.
+    /// Adds the bytes, send failures and round trips that were recorded for each peer since the
+    /// last call to the Prometheus metrics with etcd's names. Removes the time series of peers that
+    /// are no longer members.
     pub(in crate::server) fn publish(&self, metrics: &Metrics, replica: &Replica<CallId>) {
         let Some(etcd) = &metrics.etcd else { return self.0.borrow_mut().clear() };
         let round_trips = &etcd.etcd_network_peer_round_trip_time_seconds;

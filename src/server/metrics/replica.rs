@@ -217,7 +217,9 @@ impl Metrics {
         self.mokv_raft_members.with_label_values(&["voter"]).set(voters.len() as i64);
         self.mokv_raft_members.with_label_values(&["learner"]).set(learners.len() as i64);
 
-        // Only the leader exports the following gauges, and it sets them again below. Clearing them first ensures that a former leader exports no stale values, and that removed members disappear from the labels.
+        // Only the leader exports the following gauges, and it sets them again below. Clearing them
+        // first ensures that a former leader exports no stale values, and that removed members
+        // disappear from the labels.
         self.mokv_raft_failures_tolerated.reset();
         self.mokv_raft_follower_lag_entries.reset();
         self.mokv_raft_follower_contact_age_seconds.reset();
@@ -253,7 +255,8 @@ fn set_gauge(gauge: &IntGaugeVec, value: u64) {
     gauge.with_label_values::<&str>(&[]).set(value as i64);
 }
 
-/// Sets the Prometheus `counter` to `count`, a running total that the replica or the store keeps itself. A counter can only be incremented, so this adds the difference.
+/// Sets the Prometheus `counter` to `count`, a running total that the replica or the store keeps
+/// itself. A counter can only be incremented, so this adds the difference.
 pub(super) fn advance_counter(counter: &IntCounter, count: u64) {
     counter.inc_by(count - counter.get());
 }

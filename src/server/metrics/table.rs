@@ -66,7 +66,8 @@ macro_rules! metrics {
                 $set { $($name,)+ registry, $($field),* }
             }
 
-            /// Returns the metrics in the order of their declaration, which is the order in which the generated reference page lists them.
+            /// Returns the metrics in the order of their declaration, which is the order in which
+            /// the generated reference page lists them.
             #[allow(dead_code, reason = "the manual does not list the series of etcd")]
             pub(super) fn into_collectors(self) -> Vec<Box<dyn Collector>> {
                 vec![$(Box::new(self.$name)),+]

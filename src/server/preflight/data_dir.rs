@@ -73,7 +73,9 @@ pub(super) fn check_inodes(dir: &Path) -> Option<PreflightCheck> {
     ))
 }
 
-/// Checks that the server can create files in the data directory `dir`, and that no other server has locked it. Before a restart, the running server's lock is expected. `existing` is `dir` or, if that does not exist yet, its closest existing ancestor.
+/// Checks that the server can create files in the data directory `dir`, and that no other server
+/// has locked it. Before a restart, the running server's lock is expected. `existing` is `dir` or,
+/// if that does not exist yet, its closest existing ancestor.
 fn check_usable(dir: &Path, existing: &Path, start_kind: StartKind) -> PreflightCheck {
     let member_dir = member_dir_of(dir);
     let may_create_in = |folder: &Path| {
@@ -82,7 +84,9 @@ fn check_usable(dir: &Path, existing: &Path, start_kind: StartKind) -> Preflight
     };
 
     let usable = if member_dir.join(LOCK_FILE).exists() {
-        // Taking the lock proves only that the existing lock file is writable, so also check the permission to create files. Without it, the server would start, but stop as soon as it needs a new log segment.
+        // Taking the lock proves only that the existing lock file is writable, so also check the
+        // permission to create files. Without it, the server would start, but stop as soon as it
+        // needs a new log segment.
         match lock(dir, &member_dir) {
             Err(error) if !(error.is_in_use && start_kind == StartKind::Restart) => Err(error),
             _ => may_create_in(&member_dir),

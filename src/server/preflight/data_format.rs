@@ -27,7 +27,9 @@ pub fn known_formats() -> [(&'static str, u32, u32); 4] {
     ]
 }
 
-/// Reports the format versions of the WAL and snapshot files in the data directory `dir`. Also verifies that the files are intact, unless a running server has locked the directory and may be changing them.
+/// Reports the format versions of the WAL and snapshot files in the data directory `dir`. Also
+/// verifies that the files are intact, unless a running server has locked the directory and may be
+/// changing them.
 pub(super) fn check_formats(dir: &Path) -> PreflightCheck {
     if !dir.is_dir() {
         return PreflightCheck::ok(NAME, "no data yet");

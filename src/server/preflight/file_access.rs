@@ -26,7 +26,8 @@ const NAME: &str = "file access";
 /// inaccessible.
 const MAX_NAMED_FILES: usize = 8;
 
-/// The config files and the log file of a server. Their paths are not part of [`ServerSettings`], so they are passed separately to the check of file permissions.
+/// The config files and the log file of a server. Their paths are not part of [`ServerSettings`],
+/// so they are passed separately to the check of file permissions.
 #[derive(Debug, Default)]
 pub struct OtherFiles {
     /// The config files.
@@ -150,7 +151,9 @@ impl SystemUser {
             }
             _ => None,
         });
-        // Assume that the server also has the data directory's group, because systemd gives that directory the unit's `Group=`, with which it runs the server. The group root is an exception: it usually remains because `chown USER` changed only the owner.
+        // Assume that the server also has the data directory's group, because systemd gives that
+        // directory the unit's `Group=`, with which it runs the server. The group root is an
+        // exception: it usually remains because `chown USER` changed only the owner.
         let unit_gid = (dir_gid != 0).then_some(dir_gid);
         SystemUser { name: name.to_owned(), uid, gid, groups: listed.chain(unit_gid).collect() }
     }

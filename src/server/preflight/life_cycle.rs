@@ -9,7 +9,9 @@ use crate::server::data_dir::{self, StdFiles};
 
 const NAME: &str = "life cycle";
 
-/// Returns a failed check if the data directory has etcd data that the server can neither import nor ignore. The check runs before the server locks the directory, so that a rejected start leaves no lock file among etcd's files.
+/// Returns a failed check if the data directory has etcd data that the server can neither import
+/// nor ignore. The check runs before the server locks the directory, so that a rejected start
+/// leaves no lock file among etcd's files.
 pub(super) fn check_for_etcd(settings: &ServerSettings) -> Option<PreflightCheck> {
     let start_options = settings.effective().start_options();
     match next_step(
@@ -25,7 +27,9 @@ pub(super) fn check_for_etcd(settings: &ServerSettings) -> Option<PreflightCheck
     }
 }
 
-/// Warns if the data directory has keys that this server does not read, such as etcd's data in a subdirectory `data`. An existing member gets the warning too, because it may have started empty by mistake when the operator expected it to serve those keys.
+/// Warns if the data directory has keys that this server does not read, such as etcd's data in a
+/// subdirectory `data`. An existing member gets the warning too, because it may have started empty
+/// by mistake when the operator expected it to serve those keys.
 pub(super) fn check_for_other_data(settings: &ServerSettings) -> Option<PreflightCheck> {
     let foreign = ForeignData::find(&StdFiles::new(settings))?;
     let finding = foreign.describe(&settings.data_dir.to_string_lossy());
@@ -38,7 +42,9 @@ pub(super) fn check_for_other_data(settings: &ServerSettings) -> Option<Prefligh
     ))
 }
 
-/// Verifies the member's files for `mokv doctor`, and reports what the data directory holds and what the next start will do with it. `known` is a scan of the directory that the caller has already made; without it, the directory is scanned here. Changes nothing.
+/// Verifies the member's files for `mokv doctor`, and reports what the data directory holds and
+/// what the next start will do with it. `known` is a scan of the directory that the caller has
+/// already made; without it, the directory is scanned here. Changes nothing.
 pub(super) fn check_data(
     settings: &ServerSettings,
     known: Option<DataDirScan>,
@@ -60,7 +66,9 @@ pub(super) fn check_data(
         |what: &str| format!("{state}, in {}; the next start {what}", member_path.display());
     let check = match next_step(&state, &start_options) {
         StartStep::Fail(StartError { cause, fix, remedy }) => {
-            // `check_for_etcd` already reports a failure if etcd's data cannot be imported, or conflicts with other files. Only warn about these two causes here, so that one fault does not count as two failures.
+            // `check_for_etcd` already reports a failure if etcd's data cannot be imported, or
+            // conflicts with other files. Only warn about these two causes here, so that one fault
+            // does not count as two failures.
             let is_reported = matches!(remedy, StartRemedy::Import | StartRemedy::KeepOne);
             let outcome = if is_reported { CheckResult::Warn } else { CheckResult::Fail };
             PreflightCheck {
@@ -108,7 +116,9 @@ pub(super) fn check_data(
         .collect()
 }
 
-/// Returns the warning for a member whose files are directly in the data directory `dir`, although its settings call for `dir/member/mokv`. etcd's tools delete, copy and restore only `dir/member`, so they would miss these files.
+/// Returns the warning for a member whose files are directly in the data directory `dir`, although
+/// its settings call for `dir/member/mokv`. etcd's tools delete, copy and restore only
+/// `dir/member`, so they would miss these files.
 fn check_layout(dir: &str) -> PreflightCheck {
     PreflightCheck::warn(
         "layout",

@@ -75,7 +75,8 @@ pub enum CheckResult {
 /// The kind of start that the checks precede.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum StartKind {
-    /// A normal start. No server should be running with these settings, so the ports and the lock of the data directory must be free.
+    /// A normal start. No server should be running with these settings, so the ports and the lock
+    /// of the data directory must be free.
     Start,
     /// The server is running and will restart. Until then, it holds its ports and the lock of its
     /// data directory.
@@ -93,7 +94,9 @@ fn resolve_and_run(start_kind: StartKind, settings: &ServerSettings) -> Vec<Pref
     run_with_host(start_kind, settings, own_host)
 }
 
-/// Runs all checks for a start or a restart. `own_host` has the listen addresses found by resolving the host name in `bind-addr`, and is `None` if all listeners have fixed addresses. If that lookup has failed, the ports are not checked, because their addresses are unknown.
+/// Runs all checks for a start or a restart. `own_host` has the listen addresses found by resolving
+/// the host name in `bind-addr`, and is `None` if all listeners have fixed addresses. If that
+/// lookup has failed, the ports are not checked, because their addresses are unknown.
 pub(super) fn run_with_host(
     start_kind: StartKind,
     settings: &ServerSettings,
@@ -137,7 +140,8 @@ pub fn examine(
         return checks;
     }
 
-    // Predict what the next start will do only if no server has locked the data directory. The prediction reads the Raft log, which a running server would change meanwhile.
+    // Predict what the next start will do only if no server has locked the data directory. The
+    // prediction reads the Raft log, which a running server would change meanwhile.
     let start = lock_to_read(&settings.data_dir)
         .ok()
         .and_then(|_lock| PendingStart::decide(settings, None).ok());
@@ -184,7 +188,8 @@ fn check_certificates(
     })
 }
 
-/// Checks the peer address that the startup has chosen to advertise in `decision`, and that this server's peer certificate is valid for the host of that address.
+/// Checks the peer address that the startup has chosen to advertise in `decision`, and that this
+/// server's peer certificate is valid for the host of that address.
 pub(super) fn check_decision(
     settings: &ServerSettings,
     decision: &StartDecision,
@@ -192,7 +197,8 @@ pub(super) fn check_decision(
     if decision.step.is_preliminary() {
         return Vec::new();
     }
-    // Check here only that the peer certificate covers the advertised host. Skip a certificate that peers would reject regardless of the host, because `check_tls` already reports it.
+    // Check here only that the peer certificate covers the advertised host. Skip a certificate that
+    // peers would reject regardless of the host, because `check_tls` already reports it.
     let tls = load_tls(settings.network.peer_tls.as_ref()).and_then(Result::ok);
     let tls = tls.filter(|tls| tls.rejection_by_peers(None).is_none());
     let host = host_and_port(&decision.advertised.addr).map(|(host, _)| host);
@@ -288,7 +294,9 @@ fn check_acceptance(
     tls: &TlsContext,
     host: Option<&str>,
 ) -> Option<PreflightCheck> {
-    // A certificate that peers would reject prevents the start only if the member has seeds to join and requires TLS from its peers. A member without seeds, or one that also accepts plaintext, works with any certificate, so it only gets a warning.
+    // A certificate that peers would reject prevents the start only if the member has seeds to join
+    // and requires TLS from its peers. A member without seeds, or one that also accepts plaintext,
+    // works with any certificate, so it only gets a warning.
     let is_needed =
         !settings.member.start_join_addrs.is_empty() && settings.network.encrypts_peers();
     let outcome = if is_needed { CheckResult::Fail } else { CheckResult::Warn };

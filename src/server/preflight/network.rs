@@ -22,7 +22,9 @@ pub(super) const PORTS: [&str; 4] = ["rpc port", "peer port", "gossip port", "me
 /// some milliseconds after its process is gone.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks that the host name in `bind-addr` resolves to addresses on which this machine can listen. `own` is the result of that lookup. It is `None` if all listeners have fixed addresses, and the check then only reports the advertised host.
+/// Checks that the host name in `bind-addr` resolves to addresses on which this machine can listen.
+/// `own` is the result of that lookup. It is `None` if all listeners have fixed addresses, and the
+/// check then only reports the advertised host.
 pub(super) fn check_address(
     settings: &ServerSettings,
     own: Option<&Result<OwnHost, String>>,
@@ -74,7 +76,9 @@ fn check_own_host(host: &str, own: &OwnHost) -> PreflightCheck {
     }
 }
 
-/// Reports the peer address that the server will advertise. Warns if that address comes from the data directory and belongs to another machine, or if etcd's member list has another address for this member. Returns `None` if it is simply the address that the operator has configured.
+/// Reports the peer address that the server will advertise. Warns if that address comes from the
+/// data directory and belongs to another machine, or if etcd's member list has another address for
+/// this member. Returns `None` if it is simply the address that the operator has configured.
 pub(super) fn check_advertised(
     settings: &ServerSettings,
     decision: &StartDecision,
@@ -108,7 +112,9 @@ pub(super) fn check_advertised(
     })
 }
 
-/// Checks that the server's ports are free at each address that it will listen on. A port in use is a failure only at the first address, which the server requires. At any further address of its host name it is a warning, because the server can start without that listener.
+/// Checks that the server's ports are free at each address that it will listen on. A port in use is
+/// a failure only at the first address, which the server requires. At any further address of its
+/// host name it is a warning, because the server can start without that listener.
 pub(super) fn check_all_ports(
     network: &NetworkSettings,
     own: Option<&OwnHost>,

@@ -19,7 +19,8 @@ pub(in crate::server) fn check_restart(
     running: &ServerSettings,
     settings: &ServerSettings,
 ) -> Result<(), String> {
-    // Check for corrupt data files before anything else. The error message of a later check may advise a restart, which would lose the intact data in memory if the files are corrupt.
+    // Check for corrupt data files before anything else. The error message of a later check may
+    // advise a restart, which would lose the intact data in memory if the files are corrupt.
     check_files(running)?;
     if settings.data_dir != running.data_dir {
         let dir = settings.data_dir.display();
@@ -55,19 +56,24 @@ pub(in crate::server) fn check_restart(
     if settings.audits() { audit::check(&settings.audit_log) } else { Ok(()) }
 }
 
-/// Runs the preflight checks for `mokv doctor --restart`, a separate process beside the running member. The ports in `settings` and the lock of the data directory are assumed to be held by that member, so they do not count as taken.
+/// Runs the preflight checks for `mokv doctor --restart`, a separate process beside the running
+/// member. The ports in `settings` and the lock of the data directory are assumed to be held by
+/// that member, so they do not count as taken.
 pub(super) fn run_beside_member(settings: &ServerSettings) -> Vec<PreflightCheck> {
     let network = without_ports_of(settings.network.clone(), settings.network.clone());
     let mut checks =
         super::resolve_and_run(StartKind::Restart, &ServerSettings { network, ..settings.clone() });
 
-    // The running member holds the real ports, so the port checks have bound port 0 instead. Omit those that passed, because "port 0 is free" tells the user nothing.
+    // The running member holds the real ports, so the port checks have bound port 0 instead. Omit
+    // those that passed, because "port 0 is free" tells the user nothing.
     checks
         .retain(|check| check.outcome != CheckResult::Ok || !network::PORTS.contains(&check.name));
     checks
 }
 
-/// Verifies the data files of a running member, and fails if they are corrupt. The member then must not restart: while its cluster has no leader, it could not copy the data from the other members, and its memory may hold the last intact copy.
+/// Verifies the data files of a running member, and fails if they are corrupt. The member then must
+/// not restart: while its cluster has no leader, it could not copy the data from the other members,
+/// and its memory may hold the last intact copy.
 fn check_files(settings: &ServerSettings) -> Result<(), String> {
     // Retry once, because a snapshot that completes during the verification removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);

@@ -72,7 +72,9 @@ impl RecoverySession {
         Ok(RecoverySession { socket, server })
     }
 
-    /// Asks the server for a dry run of forcing a new cluster from its data. The server polls its peers, and returns which members respond and which log the new cluster would begin with, for the operator to confirm. Changes nothing.
+    /// Asks the server for a dry run of forcing a new cluster from its data. The server polls its
+    /// peers, and returns which members respond and which log the new cluster would begin with, for
+    /// the operator to confirm. Changes nothing.
     ///
     /// # Errors
     /// When the server rejects the recovery, or stops.
@@ -83,7 +85,8 @@ impl RecoverySession {
     /// Asks the server to force a new cluster, and waits until that cluster accepts writes.
     ///
     /// # Errors
-    /// When the server fails or stops, or rejects the request because the situation has changed since `plan`, for example because the old cluster has a leader again.
+    /// When the server fails or stops, or rejects the request because the situation has changed
+    /// since `plan`, for example because the old cluster has a leader again.
     pub fn execute(mut self, order: RecoveryOrder) -> Result<RecoveredCluster, ServeError> {
         self.call::<()>(&RecoveryRequest::Execute(order))?;
 

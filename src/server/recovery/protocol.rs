@@ -13,17 +13,22 @@ use crate::replica::RecoveryOrder;
 
 /// The name of the socket in the data directory.
 pub(super) const SOCKET: &str = "recover.sock";
-/// The maximum size of one JSON message between `mokv recover` and the server. The largest one is a `RecoveryPlan`, which has the names of all members.
+/// The maximum size of one JSON message between `mokv recover` and the server. The largest one is a
+/// `RecoveryPlan`, which has the names of all members.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// A request from `mokv recover` to the server.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum RecoveryRequest {
-    /// Asks for a dry run of forcing a new cluster from this member's data. The reply is a [`RecoveryPlan`](super::RecoveryPlan), which the operator must confirm.
+    /// Asks for a dry run of forcing a new cluster from this member's data. The reply is a
+    /// [`RecoveryPlan`](super::RecoveryPlan), which the operator must confirm.
     Plan,
-    /// Asks the server to restart, and then to force a new cluster from its data, as the operator has confirmed.
+    /// Asks the server to restart, and then to force a new cluster from its data, as the operator
+    /// has confirmed.
     Execute(RecoveryOrder),
-    /// Asks the restarted server whether it has forced the new cluster. The server waits for this request before it does so. Without it, the server assumes that the operator has ended the command, and cancels the recovery.
+    /// Asks the restarted server whether it has forced the new cluster. The server waits for this
+    /// request before it does so. Without it, the server assumes that the operator has ended the
+    /// command, and cancels the recovery.
     Outcome,
 }
 
@@ -32,7 +37,8 @@ pub(super) enum RecoveryRequest {
 pub struct RecoveredCluster {
     /// The revision at which the new cluster begins.
     pub revision: u64,
-    /// True if the server runs with etcd's flags. The other members then cannot join the new cluster on their own, and the operator must add each with `member add`.
+    /// True if the server runs with etcd's flags. The other members then cannot join the new
+    /// cluster on their own, and the operator must add each with `member add`.
     pub is_managed: bool,
 }
 

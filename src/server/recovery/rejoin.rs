@@ -26,19 +26,24 @@ use crate::server::retry::retry;
 use crate::server::settings::ServerSettings;
 use crate::types::{NodeId, ServerDescription};
 
-/// How long `mokv recover --rejoin` waits for the lock of the data directory. A member whose cluster was replaced runs for some seconds before it detects that and exits. A supervisor may keep restarting it, so the lock may be free only between two runs.
+/// How long `mokv recover --rejoin` waits for the lock of the data directory. A member whose
+/// cluster was replaced runs for some seconds before it detects that and exits. A supervisor may
+/// keep restarting it, so the lock may be free only between two runs.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for a response from a member of the new cluster.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of `mokv recover --rejoin`. That command moves a member's old data aside, so that its next start joins the cluster that a forced recovery has created in place of its own.
+/// The result of `mokv recover --rejoin`. That command moves a member's old data aside, so that its
+/// next start joins the cluster that a forced recovery has created in place of its own.
 #[derive(Debug)]
 pub struct RejoinOutcome {
-    /// The `host:port` at which a member of the new cluster has responded. `None` if an earlier run of the command already found that cluster, so that this run did not search.
+    /// The `host:port` at which a member of the new cluster has responded. `None` if an earlier run
+    /// of the command already found that cluster, so that this run did not search.
     pub seed: Option<String>,
     /// The folder to which this run has moved the old files.
     pub quarantine: Option<PathBuf>,
-    /// True if the member runs with etcd's flags, or its data directory has etcd's layout. The operator must then add it to the new cluster with `member add`.
+    /// True if the member runs with etcd's flags, or its data directory has etcd's layout. The
+    /// operator must then add it to the new cluster with `member add`.
     pub is_managed: bool,
 }
 
@@ -68,7 +73,9 @@ pub fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<RejoinOutco
         return Ok(rejoined);
     }
 
-    // If root runs this command, the files that it creates must be given to the server's user. Find that user from the owner of the lock file, because the directory of a mounted volume often belongs to root.
+    // If root runs this command, the files that it creates must be given to the server's user. Find
+    // that user from the owner of the lock file, because the directory of a mounted volume often
+    // belongs to root.
     let owner = path.join(LOCK_FILE).metadata().or_else(|_| path.metadata())?;
     let quarantine = match former {
         Some(former) => former.move_to_quarantine(&mut files).map(Some),
@@ -85,7 +92,9 @@ pub fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<RejoinOutco
     })
 }
 
-/// Finds a server whose cluster has a leader, and was created by a forced recovery to replace the cluster of the member `former`. Queries the configured seeds and that member's old peers, without listening on a port.
+/// Finds a server whose cluster has a leader, and was created by a forced recovery to replace the
+/// cluster of the member `former`. Queries the configured seeds and that member's old peers,
+/// without listening on a port.
 fn find_successor(
     former: &RejoiningMember,
     settings: &ServerSettings,

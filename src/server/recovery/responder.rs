@@ -27,7 +27,8 @@ pub type SettingsReader = Box<dyn Fn() -> Result<ServerSettings, String> + Send>
 
 /// The interval at which the server checks whether the command's socket exists.
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for the replica to poll its peers and report whether `mokv recover` may force a new cluster. It is long because the replica cannot answer until it has loaded its data.
+/// How long to wait for the replica to poll its peers and report whether `mokv recover` may force a
+/// new cluster. It is long because the replica cannot answer until it has loaded its data.
 const PLAN_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a restarted server waits for `mokv recover` to confirm that it still wants the
 /// recovery.
@@ -47,7 +48,10 @@ pub(in crate::server) fn start_responder(
     thread::Builder::new().name("mokv-recover".to_owned()).spawn(move || responder.run()).map(drop)
 }
 
-/// Returns the request to force a new cluster, if this process has restarted for one and the `mokv recover` command is still waiting for the result. Otherwise the request is dropped, so that no cluster is forced after the operator has given up. The thread of [`start_responder`] must already be running.
+/// Returns the request to force a new cluster, if this process has restarted for one and the
+/// `mokv recover` command is still waiting for the result. Otherwise the request is dropped, so
+/// that no cluster is forced after the operator has given up. The thread of [`start_responder`]
+/// must already be running.
 pub(in crate::server) fn awaited_order(
     settings: &ServerSettings,
     shared: &SharedServerState,
@@ -133,7 +137,9 @@ impl RecoveryResponder {
         self.check_restart().map(|()| plan)
     }
 
-    /// Checks again, just before a new cluster is forced, that this server could restart and that its old cluster still has no leader. Both may have changed while the operator was deciding whether to confirm.
+    /// Checks again, just before a new cluster is forced, that this server could restart and that
+    /// its old cluster still has no leader. Both may have changed while the operator was deciding
+    /// whether to confirm.
     fn check_order(&self) -> Result<(), String> {
         self.check_restart()?;
         if self.is_serving() {
@@ -151,7 +157,9 @@ impl RecoveryResponder {
         })
     }
 
-    /// Tells the restarted server that `mokv recover` still wants the new cluster, and waits for the result. Returns once the new cluster accepts writes, or with the reason why it was not created or does not serve.
+    /// Tells the restarted server that `mokv recover` still wants the new cluster, and waits for
+    /// the result. Returns once the new cluster accepts writes, or with the reason why it was not
+    /// created or does not serve.
     fn outcome(&self) -> Result<RecoveredCluster, String> {
         self.shared.recovery.is_awaited.store(true, Ordering::Relaxed);
         while !self.shared.has_reached(ServerPhase::Running) {
