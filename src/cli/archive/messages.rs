@@ -300,7 +300,7 @@ pub(super) fn notice(notice: &ArchiverNotice, timeline: u32) -> String {
         }
         ArchiverNotice::Retention(old, new) => {
             let old = old.map_or("none".to_owned(), duration);
-let new = duration(*new);
+            let new = duration(*new);
             format!("--retention changes the retention of timeline {timeline} from {old} to {new}")
         }
         ArchiverNotice::Lost(loss) => format!(

@@ -425,7 +425,7 @@ fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
         ok_responses(responses).filter(|(_, status)| !status.former_members.is_empty());
     let former = with_former_members.map(|(_, status)| {
         let name = &status.name;
-let servers = status.former_members.join(", ");
+        let servers = status.former_members.join(", ");
         format!("former members still run in the cluster from which {name} was forced: {servers}; stop them")
     });
     let second = ok_responses(responses).find(|(_, status)| status.has_lasting_foreign_server);

@@ -301,34 +301,34 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn appends_leave_as_their_copied_frames_wherever_writes_end(
-                steps in vec((vec(prop_oneof![50..200usize, 4_000..4_200usize, 50..40_000usize], 0..5), 0..60_000usize), 1..12),
-            ) {
-                let send_buffer = opened();
-    let mut expected = Vec::new();
-    let mut written = Vec::new();
-                let mut write = |max_bytes: usize| {
-                    let mut buffers = send_buffer.buffers.borrow_mut();
-                    let has_bytes = buffers.refill();
-                    let offered = buffers.next_slices().iter().map(|it| &**it).collect::<Vec<_>>().concat();
-                    let count = offered.len().min(max_bytes);
-                    written.extend_from_slice(&offered[..count]);
-                    buffers.advance(count);
-                    has_bytes
-                };
-                for (sizes, max_bytes) in steps {
-                    let entries = Vec::from_iter(sizes.into_iter().map(entry));
-                    push_append(&send_buffer, &entries);
-                    expected.extend_from_slice(&copied_frame(&entries));
-                    write(max_bytes);
-                }
-                while write(usize::MAX) {}
-
-                prop_assert!(written == expected);
-                prop_assert_eq!(send_buffer.buffers.borrow().len(), 0);
+        #[test]
+        fn appends_leave_as_their_copied_frames_wherever_writes_end(
+            steps in vec((vec(prop_oneof![50..200usize, 4_000..4_200usize, 50..40_000usize], 0..5), 0..60_000usize), 1..12),
+        ) {
+            let send_buffer = opened();
+            let mut expected = Vec::new();
+            let mut written = Vec::new();
+            let mut write = |max_bytes: usize| {
+                let mut buffers = send_buffer.buffers.borrow_mut();
+                let has_bytes = buffers.refill();
+                let offered = buffers.next_slices().iter().map(|it| &**it).collect::<Vec<_>>().concat();
+                let count = offered.len().min(max_bytes);
+                written.extend_from_slice(&offered[..count]);
+                buffers.advance(count);
+                has_bytes
+            };
+            for (sizes, max_bytes) in steps {
+                let entries = Vec::from_iter(sizes.into_iter().map(entry));
+                push_append(&send_buffer, &entries);
+                expected.extend_from_slice(&copied_frame(&entries));
+                write(max_bytes);
             }
+            while write(usize::MAX) {}
+
+            prop_assert!(written == expected);
+            prop_assert_eq!(send_buffer.buffers.borrow().len(), 0);
         }
+    }
 
     #[test]
     fn messages_are_dropped_while_the_link_is_down() {

@@ -279,36 +279,36 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn entries_read_back_and_any_flipped_bit_is_detected(
-                sizes in proptest::collection::vec(0usize..200, 1..6), base in 0u64..1000, bit: usize,
-            ) {
-                let entries: Vec<Entry> =
-                    (base + 1..).zip(sizes).map(|(index, size)| entry(index, size)).collect();
-                let block = joined(encode_entries(POSITION, 5, &entries));
-                prop_assert_eq!(decode(POSITION, &block), Some(BlockContent::Entries(entries)));
-                let mut corrupted = block.to_vec();
-                let bit = bit % (corrupted.len() * 8);
-                corrupted[bit / 8] ^= 1 << (bit % 8);
-                prop_assert_eq!(decode(POSITION, &Bytes::from(corrupted)), None);
-            }
-
-            #[test]
-            fn garbage_after_a_valid_header_never_panics(
-                base: u64, length_bytes in 0u32..300, is_restart: bool,
-                bytes in proptest::collection::vec(any::<u8>(), 0..300),
-            ) {
-                let base = Index(base);
-    let kind = if is_restart { KIND_RESTART } else { KIND_ENTRIES };
-                let header = BlockHeader { sequence: 1, base, header_bytes: HEADER_BYTES, length_bytes, tags: 0, kind };
-                let mut block = header.encode(POSITION).to_vec();
-                block.extend(bytes);
-                let _ = decode(POSITION, &Bytes::from(block));
-            }
-
-            #[test]
-            fn garbage_is_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..96)) {
-                prop_assert_eq!(BlockHeader::decode(POSITION, &bytes), None);
-            }
+        #[test]
+        fn entries_read_back_and_any_flipped_bit_is_detected(
+            sizes in proptest::collection::vec(0usize..200, 1..6), base in 0u64..1000, bit: usize,
+        ) {
+            let entries: Vec<Entry> =
+                (base + 1..).zip(sizes).map(|(index, size)| entry(index, size)).collect();
+            let block = joined(encode_entries(POSITION, 5, &entries));
+            prop_assert_eq!(decode(POSITION, &block), Some(BlockContent::Entries(entries)));
+            let mut corrupted = block.to_vec();
+            let bit = bit % (corrupted.len() * 8);
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            prop_assert_eq!(decode(POSITION, &Bytes::from(corrupted)), None);
         }
+
+        #[test]
+        fn garbage_after_a_valid_header_never_panics(
+            base: u64, length_bytes in 0u32..300, is_restart: bool,
+            bytes in proptest::collection::vec(any::<u8>(), 0..300),
+        ) {
+            let base = Index(base);
+            let kind = if is_restart { KIND_RESTART } else { KIND_ENTRIES };
+            let header = BlockHeader { sequence: 1, base, header_bytes: HEADER_BYTES, length_bytes, tags: 0, kind };
+            let mut block = header.encode(POSITION).to_vec();
+            block.extend(bytes);
+            let _ = decode(POSITION, &Bytes::from(block));
+        }
+
+        #[test]
+        fn garbage_is_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..96)) {
+            prop_assert_eq!(BlockHeader::decode(POSITION, &bytes), None);
+        }
+    }
 }

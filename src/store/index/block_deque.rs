@@ -166,30 +166,30 @@ mod tests {
     use super::*;
 
     proptest! {
-            #[test]
-            fn a_queue_has_its_elements_in_order_and_in_small_blocks(
-                steps in proptest::collection::vec((0..3 * BLOCK_LEN, 0..2 * BLOCK_LEN, 0..4 * BLOCK_LEN), 1..6),
-            ) {
-                let mut queue = BlockDeque::<usize>::default();
-    let mut kept = 0..0;
-                for (pushes, pops, position) in steps {
-                    (kept.end..kept.end + pushes).for_each(|number| queue.push_back(number));
-                    kept.end += pushes;
-                    for _ in 0..pops {
-                        prop_assert_eq!(queue.pop_front_if(|_| true), kept.next());
-                    }
-                    prop_assert_eq!(queue.pop_front_if(|_| false), None);
-                    prop_assert!(queue.iter_from(0).copied().eq(kept.clone()));
-                    prop_assert_eq!(queue.back().copied(), kept.clone().last());
-                    prop_assert_eq!(queue.get(position).copied(), kept.clone().nth(position));
-                    let before = queue.partition_point(|number| *number < kept.start + position);
-                    prop_assert_eq!(before, position.min(kept.len()));
-                    for BlockSlice { position, slots, block, first_slot, .. } in queue.slices(before..kept.len()) {
-                        prop_assert_eq!(block[slots.start - first_slot], kept.start + position);
-                        prop_assert!(slots.end <= BLOCK_LEN);
-                    }
-                    prop_assert!(queue.blocks.iter().all(|block| block.capacity() <= BLOCK_LEN));
+        #[test]
+        fn a_queue_has_its_elements_in_order_and_in_small_blocks(
+            steps in proptest::collection::vec((0..3 * BLOCK_LEN, 0..2 * BLOCK_LEN, 0..4 * BLOCK_LEN), 1..6),
+        ) {
+            let mut queue = BlockDeque::<usize>::default();
+            let mut kept = 0..0;
+            for (pushes, pops, position) in steps {
+                (kept.end..kept.end + pushes).for_each(|number| queue.push_back(number));
+                kept.end += pushes;
+                for _ in 0..pops {
+                    prop_assert_eq!(queue.pop_front_if(|_| true), kept.next());
                 }
+                prop_assert_eq!(queue.pop_front_if(|_| false), None);
+                prop_assert!(queue.iter_from(0).copied().eq(kept.clone()));
+                prop_assert_eq!(queue.back().copied(), kept.clone().last());
+                prop_assert_eq!(queue.get(position).copied(), kept.clone().nth(position));
+                let before = queue.partition_point(|number| *number < kept.start + position);
+                prop_assert_eq!(before, position.min(kept.len()));
+                for BlockSlice { position, slots, block, first_slot, .. } in queue.slices(before..kept.len()) {
+                    prop_assert_eq!(block[slots.start - first_slot], kept.start + position);
+                    prop_assert!(slots.end <= BLOCK_LEN);
+                }
+                prop_assert!(queue.blocks.iter().all(|block| block.capacity() <= BLOCK_LEN));
             }
         }
+    }
 }

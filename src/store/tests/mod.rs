@@ -408,7 +408,7 @@ proptest! {
         steps in proptest::collection::vec((any_command(), 1u64..4), 0..80),
     ) {
         let mut eager = latest_format_store();
-let mut lazy = latest_format_store();
+        let mut lazy = latest_format_store();
         lazy.changes = Some(PublishedChanges::default());
         for (command, work) in steps {
             let mut applied = lazy.begin(command.clone(), TxnResponseMode::Build, lazy.work() + work);

@@ -247,7 +247,7 @@ proptest! {
     #[test]
     fn page_counts_stay_correct_during_writes_compactions_and_snapshots(seed: u64) {
         let mut store = latest_format_store();
-let prng = &mut Prng::new(seed);
+        let prng = &mut Prng::new(seed);
         create(&mut store, 0..5_000);
         let mut lists: Vec<(List, BTreeSet<Bytes>)> = Vec::new();
 
@@ -277,7 +277,7 @@ let prng = &mut Prng::new(seed);
             let at = prng.below(lists.len() as u64) as usize;
             let (list, keys) = &mut lists[at];
             let request = list.0.clone();
-let expected = plain_count(keys, &list.0);
+            let expected = plain_count(keys, &list.0);
             let mut logged = store.begin_read(request.clone()).expect("the revision is kept");
             prop_assert!(store.visit_range(&mut logged, u64::MAX, usize::MAX, RangeCounting::All));
             logged.finish();

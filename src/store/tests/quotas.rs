@@ -18,7 +18,7 @@ proptest! {
         let mut store = latest_format_store();
         for (kind, word, size) in steps {
             let key = Bytes::from(word);
-let before = store.quotas().to_vec();
+            let before = store.quotas().to_vec();
             let old_bytes = store.get(&key).map_or(0, |it| it.payload_bytes() + KEY_CHARGE_BYTES);
             let new_bytes = key.len() + size / 8 + KEY_CHARGE_BYTES;
             let takes = |it: &QuotaUse| it.used_bytes + (new_bytes - old_bytes) as u64 <= it.limit_bytes;

@@ -113,8 +113,8 @@ proptest! {
     #[test]
     fn a_store_that_defers_its_index_equals_one_that_does_not(seed: u64) {
         let mut deferring = latest_format_store();
-let mut plain = latest_format_store();
-let prng = &mut Prng::new(seed);
+        let mut plain = latest_format_store();
+        let prng = &mut Prng::new(seed);
         let deferred_at = prng.below(2_000);
         for round in 0..6_000 {
             if round == deferred_at {

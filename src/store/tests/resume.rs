@@ -42,7 +42,7 @@ proptest! {
         watches in proptest::collection::vec((b'a'..b'n', 0u8..4, 2u64..40), 20),
     ) {
         let mut store = latest_format_store().with_summary_ranges(max_ranges);
-let mut all = Vec::new();
+        let mut all = Vec::new();
         for (command, step) in steps {
             let before = store.revision();
             store.apply(&command);

@@ -145,7 +145,7 @@ proptest! {
         commands in proptest::collection::vec(any_command(), 0..100),
     ) {
         let mut batched = latest_format_store();
-let mut single = latest_format_store();
+        let mut single = latest_format_store();
         let expected = Vec::from_iter(commands.iter().map(|command| single.apply(command)));
 
         prop_assert_eq!(apply_entry(&mut batched, &entry_of(commands)), expected);

@@ -141,7 +141,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
         if needed_bytes > free_bytes / 2 {
             let needed = HumanBytes(needed_bytes);
-let free = HumanBytes(free_bytes);
+            let free = HumanBytes(free_bytes);
             return Err(failed!("the keys need {needed}, which is over half of the free {free}; lower --keys or --value-size"));
         }
 

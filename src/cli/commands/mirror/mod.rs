@@ -96,7 +96,7 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
         follower.revision.set(scan_target(&follower.writer, args.choices).await?);
 
         let reporter = MirrorReporter::new(&follower);
-let mut signals = SignalReceiver::new(&[Signal::INT, Signal::TERM])?;
+        let mut signals = SignalReceiver::new(&[Signal::INT, Signal::TERM])?;
         let stop = async {
             signals.next().await;
             follower.writer.is_stopping.set(true);
@@ -113,7 +113,7 @@ let mut signals = SignalReceiver::new(&[Signal::INT, Signal::TERM])?;
         reporter.report_conflicts();
         result.inspect_err(|_| note!("the mirror has failed; its keys stay, but those with a lease will expire"))?;
         let key_count = follower.writer.ledger.borrow().key_count();
-let revision = follower.revision.get();
+        let revision = follower.revision.get();
         note!("stopped: {key_count} keys at revision {revision} of the source");
         match reporter.skipped_put_count.get() {
             0 => Ok(()),

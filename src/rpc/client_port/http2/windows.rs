@@ -527,21 +527,21 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn a_client_always_has_window_and_never_more_than_was_allowed(
-                steps in vec((1..100_000_usize, prop_oneof![Just(0), 0..3 * MIB]), 0..50),
-            ) {
-                let mut window = small_server().open_stream(true);
-                let mut open_bytes = 5_461;
-    let mut most_ahead_bytes = 0;
-                for (wanted_bytes, ahead_bytes) in steps {
-                    let sent_bytes = wanted_bytes.min(open_bytes);
-                    open_bytes -= sent_bytes;
-                    open_bytes += window.release(sent_bytes, ahead_bytes).unwrap_or(0) as usize;
+        #[test]
+        fn a_client_always_has_window_and_never_more_than_was_allowed(
+            steps in vec((1..100_000_usize, prop_oneof![Just(0), 0..3 * MIB]), 0..50),
+        ) {
+            let mut window = small_server().open_stream(true);
+            let mut open_bytes = 5_461;
+            let mut most_ahead_bytes = 0;
+            for (wanted_bytes, ahead_bytes) in steps {
+                let sent_bytes = wanted_bytes.min(open_bytes);
+                open_bytes -= sent_bytes;
+                open_bytes += window.release(sent_bytes, ahead_bytes).unwrap_or(0) as usize;
 
-                    most_ahead_bytes = ahead_bytes.max(most_ahead_bytes);
-                    prop_assert!((5_461 / 2..=5_461 + most_ahead_bytes).contains(&open_bytes));
-                }
+                most_ahead_bytes = ahead_bytes.max(most_ahead_bytes);
+                prop_assert!((5_461 / 2..=5_461 + most_ahead_bytes).contains(&open_bytes));
             }
         }
+    }
 }

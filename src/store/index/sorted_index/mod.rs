@@ -578,51 +578,51 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn the_index_behaves_like_a_sorted_map(
-                steps in proptest::collection::vec((0u16..2_000, 0u8..4), 0..4_000),
-                ranges in proptest::collection::vec((0u16..2_000, proptest::option::of(0u16..2_000)), 8),
-            ) {
-                let mut order = SortedIndex::default();
-                let mut places: BTreeMap<Vec<u8>, PositionHint> = BTreeMap::new();
-                let mut model: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
-                for (number, step) in steps {
-                    let key = key(number);
-                    let new = version(&key, step != 0);
-                    match model.get(&key) {
-                        None if step == 0 => continue,
-                        None => order.insert(new.clone()),
-                        Some(old) if old.is_deleted() && step == 1 => {
-                            order.remove(&key);
-                            model.remove(&key);
-                            continue;
-                        }
-                        Some(old) => {
-                            let hint = places.entry(new.key().to_vec()).or_default();
-                            *hint = order.replace(old, new.clone(), *hint);
-                        }
+        #[test]
+        fn the_index_behaves_like_a_sorted_map(
+            steps in proptest::collection::vec((0u16..2_000, 0u8..4), 0..4_000),
+            ranges in proptest::collection::vec((0u16..2_000, proptest::option::of(0u16..2_000)), 8),
+        ) {
+            let mut order = SortedIndex::default();
+            let mut places: BTreeMap<Vec<u8>, PositionHint> = BTreeMap::new();
+            let mut model: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
+            for (number, step) in steps {
+                let key = key(number);
+                let new = version(&key, step != 0);
+                match model.get(&key) {
+                    None if step == 0 => continue,
+                    None => order.insert(new.clone()),
+                    Some(old) if old.is_deleted() && step == 1 => {
+                        order.remove(&key);
+                        model.remove(&key);
+                        continue;
                     }
-                    model.insert(key, new);
+                    Some(old) => {
+                        let hint = places.entry(new.key().to_vec()).or_default();
+                        *hint = order.replace(old, new.clone(), *hint);
+                    }
                 }
-                let live: usize = order.sections.iter().map(|(_, section)| section.live).sum();
-                prop_assert_eq!(live, model.values().filter(|version| is_live(version)).count());
-                for (start, end) in ranges {
-                    let start = key(start);
-    let end = end.map(key);
-                    let is_inside = |key: &[u8]| key >= &start[..] && end.as_ref().is_none_or(|end| key < &end[..]);
-                    let inside = model.iter().filter(|(key, _)| is_inside(key));
-                    let found = order.range(&start, end.as_deref());
-                    prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
-                    let present = order.range_at(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
-                    prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
-                    let backwards = order.range_backwards(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
-                    prop_assert!(backwards.eq(inside.clone().rev().map(|(_, version)| version).filter(|it| is_live(it))));
-                    let (count, _) =
-                        order.count((&start, end.as_deref()), Revision(1), is_live, u64::MAX, &WorkMeter::default());
-                    let all = order.count_with_tombstones(&start, end.as_deref(), &WorkMeter::default());
-                    prop_assert_eq!(all, inside.clone().count());
-                    prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
-                }
+                model.insert(key, new);
+            }
+            let live: usize = order.sections.iter().map(|(_, section)| section.live).sum();
+            prop_assert_eq!(live, model.values().filter(|version| is_live(version)).count());
+            for (start, end) in ranges {
+                let start = key(start);
+                let end = end.map(key);
+                let is_inside = |key: &[u8]| key >= &start[..] && end.as_ref().is_none_or(|end| key < &end[..]);
+                let inside = model.iter().filter(|(key, _)| is_inside(key));
+                let found = order.range(&start, end.as_deref());
+                prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
+                let present = order.range_at(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
+                prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
+                let backwards = order.range_backwards(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
+                prop_assert!(backwards.eq(inside.clone().rev().map(|(_, version)| version).filter(|it| is_live(it))));
+                let (count, _) =
+                    order.count((&start, end.as_deref()), Revision(1), is_live, u64::MAX, &WorkMeter::default());
+                let all = order.count_with_tombstones(&start, end.as_deref(), &WorkMeter::default());
+                prop_assert_eq!(all, inside.clone().count());
+                prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
             }
         }
+    }
 }
