@@ -239,7 +239,7 @@ CHAINS := $(CURDIR)/target/chains.jsonl
 x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's crypto/x509
 	mkdir -p $(dir $(CHAINS))
 	$(with_tools) install_go; go -C tests/interop/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
-	MOKV_CHAINS=$(CHAINS) $(call cargo_test,--locked --lib) verdicts_agree_with_go --ignored --nocapture
+	MOKV_CHAINS=$(CHAINS) $(call cargo_test,--locked --lib) outcomes_agree_with_go --ignored --nocapture
 	rm $(CHAINS)
 
 kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
