@@ -15,15 +15,19 @@
 //!   has voted, it grants no pre-vote for the time that disk writes add to an election.
 //! - A candidate keeps counting late votes until it wins the pre-vote for the next term. Meanwhile
 //!   it repeats its request to the voters that rejected it.
-//! - If two servers run a pre-vote at the same time, the one with the less up-to-date log, the
-//!   worse `rank` or the greater id abandons its pre-vote, so that the votes do not split. If no
-//!   election follows, that server does not yield the next time. A server waits at most two extra
-//!   heartbeat intervals for a preferred candidate.
+//! - If two servers run a pre-vote at the same time, the worse candidate abandons its pre-vote, so
+//!   that the votes do not split. The more up-to-date log wins, then the preferred server, then the
+//!   smaller id. If no election follows, the server that yielded does not yield the next time. A
+//!   server waits at most two extra heartbeat intervals for a preferred candidate.
 //!
-//! A server's *rank* is its health and its priority as a leader. A *fast election* follows when a
-//! refused connection shows that the leader's process is dead: pre-votes then start at once, and
-//! are retried after about two round trips. To *back off* is to lengthen the election timeout after
-//! a failed election or a lost majority.
+//! The *preferred* of two servers has the higher `leader-priority`, or else the shorter configured
+//! election timeout (`rank.rs`). Neither is preferred if one of the timeouts is unknown. Health
+//! does not count in elections, because both servers must reach the same result, and their views of
+//! each other's health may differ.
+//!
+//! A *fast election* follows when a refused connection shows that the leader's process is dead:
+//! pre-votes then start at once, and are retried after about two round trips. To *back off* is to
+//! lengthen the election timeout after a failed election or a lost majority.
 //!
 //! A learner campaigns only if the cluster could otherwise elect no leader. This happens when a
 //! voter's log has the learner's promotion, but a later leader has overwritten that entry in the
@@ -432,7 +436,7 @@ impl Raft {
     }
 
     /// Returns whether another candidate, whose log ends at `last`, should lead rather than this
-    /// server. The more up-to-date log wins, then the preferred rank, then the smaller id.
+    /// server. The more up-to-date log wins, then the preferred server, then the smaller id.
     fn is_better_candidate(&self, competitor: NodeId, last: LogPosition) -> bool {
         if last != self.log.last() {
             return last.is_up_to_date_with(self.log.last());

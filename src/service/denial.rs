@@ -61,7 +61,7 @@ fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &AuthStore
 /// Repeats the permission check of `guard.rs`. For a lock or a campaign, also checks the permission
 /// to write the queue's keys, which is otherwise checked only at apply.
 fn check(request: &Request, permissions: UserPermissions<'_>) -> Result<(), AuthError> {
-    guard::check(request, request.method().row().permission, permissions)?;
+    guard::check(request, request.method().properties().permission, permissions)?;
 
     if let Request::Lock(LockRequest { name, .. })
     | Request::Campaign(CampaignRequest { name, .. }) = request

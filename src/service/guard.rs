@@ -1,29 +1,31 @@
 //! Authenticates the caller and checks its permissions, while access control is on.
 //!
-//! The check runs before the handler, and again before any later run if users or roles have changed
-//! meanwhile. So a linearizable read is checked as of its read index, and a stream ends when its
-//! permission is revoked. Each member checks a write again when it applies it (`store/auth`).
-//!
 //! A *handler* implements one method. It is run again after each wait, and may return a *stream*,
-//! which then runs in its place. A member has *caught up* once it has applied what a leader had
-//! committed. Until then, its users and roles may be incomplete.
+//! which then runs in its place. [`authorize`] runs before the handler. It finds the caller's user
+//! (`identify`), and checks that the user has the permission that the table in `methods.rs`
+//! requires for the method ([`check`]).
 //!
-//! The table in `methods.rs` gives the permission that each method requires. Only `identify`
-//! evaluates credentials.
+//! The check is repeated before any later run if users or roles have changed meanwhile. So a
+//! linearizable read is checked as of its read index, and a stream ends when its permission is
+//! revoked. Each member checks a write again when it applies it (`store/auth`).
 //!
-//! A JWT that is older than the last change of users or roles is rejected for calls that name keys.
-//! Other calls reject it only if it is older than its user's password, so an administrator can make
-//! a series of changes with one token. After an import or a restore, every change counts as a
-//! password change, until a client has logged in with a password.
+//! # Special cases
 //!
-//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that
-//! client's whole stream with `UNAVAILABLE` (`handlers/watch/mod.rs`). The client then recreates
-//! all its watches, and reports the one that is rejected. If a compaction could prevent the other
-//! watches from resuming, the member cancels only the revoked watch, and the program sees no
-//! reason.
+//! **Outdated users and roles.** A member has *caught up* once it has applied what a leader had
+//! committed. Until then, its users and roles may be incomplete, so most requests wait
+//! (`authorize_before_catch_up`).
 //!
-//! With the setting `await-auth`, the same check blocks access to a new store while access control
-//! is still off.
+//! **A new store.** With the setting `await-auth`, a new store rejects access to keys until access
+//! control is on (`awaits_auth`).
+//!
+//! **Old JWTs.** A change of users or roles invalidates earlier JWTs for some requests
+//! (`requires_current_jwt`).
+//!
+//! **Revoked watches.** etcd's Go client hides the reason for a cancelled watch. So a revoked
+//! permission ends that client's whole stream with `UNAVAILABLE` (`handlers/watch/mod.rs`). The
+//! client then recreates all its watches, and reports the one that is rejected. If a compaction
+//! could prevent the other watches from resuming, the member cancels only the revoked watch, and
+//! the program sees no reason.
 
 use super::auth::token::CallerCredential;
 use super::call::CallHead;
@@ -52,16 +54,23 @@ pub(super) enum CallPhase {
 /// Checks that the caller may make `request`, and waits if this member must first catch up or
 /// verify a password. Stores the result in `cx.state.caller`, so that the check is repeated only
 /// after users or roles have changed.
+///
+/// The steps are:
+/// 1. Return early if the call needs no check.
+/// 2. Wait or fail if this member's users and roles cannot decide the request yet.
+/// 3. Authenticate the caller.
+/// 4. Check the permissions of the caller's user, and store the result.
 pub(super) fn authorize(
     request: &Request,
     CallHead { credential, request_bytes, .. }: &CallHead,
     phase: CallPhase,
     cx: &mut HandlerContext<'_>,
 ) -> HandlerResult<()> {
+    // Step 1: skip a call whose last check is still valid, a public method, and an applied write.
     let auth = cx.replica.store().auth();
-    let row = request.method().row();
+    let properties = request.method().properties();
     if cx.state.caller.checked_version == Some(auth.version())
-        || row.permission == RequiredPermission::Public
+        || properties.permission == RequiredPermission::Public
     {
         return Ok(());
     }
@@ -80,18 +89,23 @@ pub(super) fn authorize(
         None => {}
     }
 
+    // Step 2: make sure that this member's users and roles can decide the request. A call may
+    // request one read index to refresh them, unless it is already a stream. A token that is newer
+    // than they are shows that they are outdated.
     let has_stream = phase == CallPhase::Stream;
     let may_catch_up = !has_stream && !cx.state.has_read_index;
     if may_catch_up && credential.is_newer_than(auth) {
         return Err(Suspend::WaitForReadIndex);
     }
 
-    if awaits_auth(cx) && accesses_keys(request) && !matches!(credential, CallerCredential::Server)
+    if awaits_auth(cx)
+        && is_subject_to_await_auth(request)
+        && !matches!(credential, CallerCredential::Server)
     {
         // Catch up before rejecting: another member may already have enabled access control, or
         // written keys.
         if !has_stream {
-            cx.wait_until_readable(ReadConsistency::stale_if(is_stale(request)))?;
+            cx.wait_until_readable(ReadConsistency::stale_if(allows_stale_read(request)))?;
         }
         return Err(Error::AwaitingAuth.into());
     }
@@ -101,22 +115,26 @@ pub(super) fn authorize(
         authorize_before_catch_up(request, has_stream, cx)?;
     }
 
+    // Step 3: authenticate the caller. A password must be verified before `identify` can return its
+    // user. A stream that was already authenticated skips that.
     if let CallerCredential::Password(login) = credential
         && !(has_stream && cx.state.caller.was_valid)
     {
         // Verifying a password normally waits for a read index. Use this member's local users
         // instead for a serializable read, and for a call without keys while there is no leader.
         // The member must still report its status then, as it does for a caller with a token.
-        let is_local =
-            is_stale(request) || row.permission != RequiredPermission::Keys && !cx.has_leader();
+        let is_local = allows_stale_read(request)
+            || properties.permission != RequiredPermission::Keys && !cx.has_leader();
         handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
     }
 
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_stream, cx);
+
+    // Step 4: check the permissions. A failed authentication is handled like a missing permission.
     if auth.is_enabled()
         && let Err(error) =
-            user.and_then(|user| check(request, row.permission, auth.permissions(user)?))
+            user.and_then(|user| check(request, properties.permission, auth.permissions(user)?))
     {
         if may_catch_up {
             cx.wait_for_election()?;
@@ -133,6 +151,7 @@ pub(super) fn authorize(
         }
     }
 
+    // A member that has not caught up stores no version, so the next run checks the call again.
     let was_valid = cx.state.caller.was_valid || auth.is_enabled() && user.is_ok();
     cx.state.caller =
         CallerAuth { user, was_valid, checked_version: (!is_behind).then(|| auth.version()) };
@@ -148,11 +167,12 @@ fn awaits_auth(cx: &HandlerContext<'_>) -> bool {
     cx.shared.limits.await_auth && store.revision() <= Revision(1) && !store.auth().is_enabled()
 }
 
-/// Returns whether a request reads, writes or watches keys. A backup counts too: after the loss of
-/// all volumes, backups of the empty store would replace the good ones.
-fn accesses_keys(request: &Request) -> bool {
+/// Returns whether `await-auth` applies to a request, which it does if the request reads, writes or
+/// watches keys. It also applies to a backup: after the loss of all volumes, backups of the empty
+/// store would replace the good ones.
+fn is_subject_to_await_auth(request: &Request) -> bool {
     matches!(request, Request::Watch(_) | Request::Snapshot(_))
-        || request.method().row().permission == RequiredPermission::Keys
+        || request.method().properties().permission == RequiredPermission::Keys
 }
 
 /// Allows the few requests that a member may handle before it has caught up, when it cannot know
@@ -179,12 +199,13 @@ fn authorize_before_catch_up(
         // fail.
         Leave | MemberRemove => cx.wait_until_caught_up(),
         _ if has_stream => cx.wait_until_caught_up(),
-        _ => cx.wait_until_readable(ReadConsistency::stale_if(is_stale(request))),
+        _ => cx.wait_until_readable(ReadConsistency::stale_if(allows_stale_read(request))),
     }
 }
 
-/// Returns whether a request asks for this member's local data, and so must not wait for a leader.
-pub(super) fn is_stale(request: &Request) -> bool {
+/// Returns whether a request may be answered from this member's local data, which may be outdated.
+/// Such a request must not wait for a leader.
+pub(super) fn allows_stale_read(request: &Request) -> bool {
     match request {
         Request::Get(get) => get.stale,
         Request::Browse(browse) => browse.stale,
@@ -227,7 +248,7 @@ fn identify(
         CallerCredential::Password(login) => login.user(auth).ok_or(AuthError::AuthFailed),
         CallerCredential::Jwt(bearer) => {
             let user = auth.id_of(bearer.name).ok_or(AuthError::PermissionDenied);
-            let min_revision = match names_keys(request) {
+            let min_revision = match requires_current_jwt(request) {
                 true => auth.revision(),
                 false => auth.password_revision(user.unwrap_or(UserId::NOBODY)),
             };
@@ -246,14 +267,17 @@ fn identify(
     }
 }
 
-/// Returns whether a request reads, lists or changes keys. As in etcd, a JWT must then be at least
-/// as new as the last change of any user or role. For other requests, such as a series of
-/// `UserAdd`, it need only be as new as its user's password.
-fn names_keys(request: &Request) -> bool {
+/// Returns whether a request requires a JWT that is at least as new as the last change of any user
+/// or role. As in etcd, the requests that read, list or change keys do.
+///
+/// For other requests, the JWT need only be as new as its user's password. So an administrator can
+/// make a series of changes, such as `UserAdd`, with one token. After an import or a restore, every
+/// change counts as a password change, until a client has logged in with a password.
+fn requires_current_jwt(request: &Request) -> bool {
     match request {
         Request::Watch(_) | Request::LeaseRevoke(_) | Request::LeaseLeases(_) => true,
         Request::LeaseTimeToLive(request) => request.keys,
-        _ => request.method().row().permission == RequiredPermission::Keys,
+        _ => request.method().properties().permission == RequiredPermission::Keys,
     }
 }
 
@@ -269,6 +293,9 @@ pub(super) fn permits_all<'a>(
 
 /// Checks the permissions for the keys, user or role that appear in `request`. The keys attached to
 /// a lease are checked later, when they are used.
+///
+/// `permissions.check` takes a key and a range end, as in etcd's API. An empty range end selects
+/// only that key, and the range end `[0]` selects all keys from that key on.
 pub(super) fn check(
     request: &Request,
     required: RequiredPermission,
@@ -285,6 +312,7 @@ pub(super) fn check(
         Request::Get(get) => permissions.check(KeyAccess::Read, get.key.as_bytes(), &[]),
         Request::Set(set) => permissions.check(KeyAccess::Write, set.key.as_bytes(), &[]),
         Request::Delete(delete) => permissions.check(KeyAccess::Write, delete.key.as_bytes(), &[]),
+        // The range from `[0]` to `[0]` means all keys.
         Request::List(()) | Request::Leases(_) => permissions.check(KeyAccess::Read, &[0], &[0]),
         Request::Range(range) | Request::RangeStream(range) => {
             permissions.check(KeyAccess::Read, &range.key, &range.range_end)

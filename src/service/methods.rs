@@ -85,7 +85,7 @@ macro_rules! methods {
 
             /// Returns the method's properties from the table of methods.
             #[must_use]
-            pub fn row(self) -> MethodProperties {
+            pub fn properties(self) -> MethodProperties {
                 match self {
                     $(Method::$name => MethodProperties {
                         api: ApiFamily::$api,
@@ -397,14 +397,14 @@ impl Method {
     /// says nothing about the server's latency.
     #[must_use]
     pub fn is_endless(self) -> bool {
-        matches!(self.row().shape, CallShape::Wait | CallShape::Watch | CallShape::Duplex)
+        matches!(self.properties().shape, CallShape::Wait | CallShape::Watch | CallShape::Duplex)
     }
 
     /// Returns whether a call keeps a lease or a key alive. Such a call runs at once instead of
     /// waiting for its turn, because waiting behind a thousand long range reads could outlast a
     /// short TTL. That is safe because each of its steps is small.
     pub(super) fn keeps_alive(self) -> bool {
-        self.row().mode == MethodMode::Renew || self == Method::PutTtl
+        self.properties().mode == MethodMode::Renew || self == Method::PutTtl
     }
 
     /// Returns the memory that a request of `len_bytes` takes once it is decoded. If `message` is
@@ -436,7 +436,7 @@ impl Method {
     /// request.
     #[must_use]
     pub fn deadline_error(self) -> Error {
-        Error::DeadlineExceeded(match self.row().mode {
+        Error::DeadlineExceeded(match self.properties().mode {
             MethodMode::Read if self != Method::Pipeline => WriteOutcome::NotDone,
             _ => WriteOutcome::Unknown,
         })
@@ -447,7 +447,7 @@ impl Method {
     /// makes it resume.
     #[must_use]
     pub fn dropped_response_error(self, cause: Error) -> Error {
-        match self.row().mode {
+        match self.properties().mode {
             MethodMode::Write => Error::Unsent,
             _ if self == Method::Pipeline => Error::Unsent,
             _ if self.is_endless() => Error::Stalled,

@@ -41,15 +41,16 @@ pub struct ScrubPass {
 /// A file, or a part of one, that a pass verifies.
 #[derive(Debug)]
 enum ScrubTarget {
-    /// One of the two copies of the identity or of the hard state.
+    /// One copy of a record. The file of a record stores the same value twice, in its first and
+    /// second block, and each copy is a separate target.
     RecordCopy {
         /// The index of the file in [`RECORD_FILES`].
         record: usize,
-        /// The offset of the copy in that file.
+        /// Selects the copy: 0 for the first, and `BLOCK_BYTES` for the second.
         offset: u64,
-        /// The number of updates that the file had received when this verification pass began. If
-        /// it was updated since, the copy is skipped, because the bytes that were read may be
-        /// outdated.
+        /// The record's sequence number when the pass began. An update of the record may overwrite
+        /// the block that this target reads. So the pass skips the target if the number has
+        /// changed.
         sequence: u64,
     },
     /// The newest snapshot, which is verified up to `offset`.

@@ -114,7 +114,11 @@ async fn each_method_is_public_or_rejects_a_caller_without_permission() {
     let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();
     for method in Method::VARIANTS.iter().copied().filter(has_grpc_path) {
         let is_public = PUBLIC.contains(&method);
-        assert_eq!(method.row().permission == RequiredPermission::Public, is_public, "{method:?}");
+        assert_eq!(
+            method.properties().permission == RequiredPermission::Public,
+            is_public,
+            "{method:?}"
+        );
         let (message, json) = request_of(method);
         for (token, error) in [("", NO_USER), ("forged", BAD_TOKEN), (&nobody, DENIED)] {
             let is_allowed = is_public || token == nobody && ANY_USER.contains(&method);
@@ -148,7 +152,7 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
     const AWAITING: &str = "takes none until access control is on";
     let (cluster, addr) = &start(2, "await-auth: true\nshards: 2\n").await;
     let has_keys = |method: &Method| {
-        method.row().permission == RequiredPermission::Keys
+        method.properties().permission == RequiredPermission::Keys
             || [Method::Watch, Method::Snapshot].contains(method)
     };
     let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();

@@ -107,7 +107,7 @@ impl AccessChecker {
         };
         let is_checked_at_response = is_linearizable
             || matches!(method, Method::Lock | Method::Campaign)
-            || method.row().mode == MethodMode::Read && method != Method::Watch;
+            || method.properties().mode == MethodMode::Read && method != Method::Watch;
         let min_version =
             if is_linearizable { model.auth_versions().len() - 1 } else { arrival_version };
 
@@ -195,7 +195,7 @@ impl AccessChecker {
             }
             _ => {
                 if self.check_permitted(open, &open.needs, min_version, model)? {
-                    let is_write = open.method.row().mode != MethodMode::Read;
+                    let is_write = open.method.properties().mode != MethodMode::Read;
                     counts.add(if is_write {
                         CoveragePoint::PermittedWrite
                     } else {

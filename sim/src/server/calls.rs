@@ -78,7 +78,7 @@ impl SimOpenCall {
     }
 
     fn is_lock(&self) -> bool {
-        self.rpc.request.method().row().shape == CallShape::Wait
+        self.rpc.request.method().properties().shape == CallShape::Wait
     }
 
     /// Sends the buffered response that grants a lock, unless the call was cancelled in the

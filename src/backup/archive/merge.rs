@@ -10,11 +10,15 @@
 //! archivers create the same packs. A pack is created conditionally and read back, and only then
 //! are its parts deleted.
 //!
-//! One segment, the *guard*, is never deleted. An archiver of an older release, which knows only
-//! format 1, must find it and stop; otherwise it would start a new log.
+//! One segment, the *guard*, is not deleted even after it is packed. It is the newest segment whose
+//! name an archiver of an older release can parse (`format_1_guard`). Such an archiver knows only
+//! format 1, and cannot see packs. It must find the guard, see the newer format and stop; otherwise
+//! it would start a new log.
 //!
-//! With object lock, each deleted part leaves a marker that listings must scan. So only the first
-//! merge of an archiver lists the whole log.
+//! In a bucket with S3 Object Lock, S3 keeps a deleted object, and hides it behind a *delete
+//! marker*. Listings must scan those markers, and each deleted part adds one. So only the first
+//! merge of an archiver lists the whole log. Delete markers are unrelated to [`MARKER`], the object
+//! that states the archive's format.
 
 use bytes::Bytes;
 
@@ -41,8 +45,8 @@ const MAX_GROUPS: usize = 256;
 /// The result of a merge.
 #[derive(Debug, Default)]
 pub struct LogMergeOutcome {
-    /// The number of merged objects (packs) that were created. If there are any, another call may
-    /// find more to merge.
+    /// The number of packs that were created. If there are any, another call may find more to
+    /// merge.
     pub pack_count: usize,
     /// The error for a corrupt object, which was left in place.
     pub corruption: Option<ArchiveError>,
@@ -57,9 +61,7 @@ pub struct LogMergeOutcome {
 /// The state of one call of [`merge`].
 struct LogMerger<'a> {
     timeline: &'a ArchiveTimeline,
-    /// The position of the one segment that is kept even after it is merged. An archiver of an
-    /// older release cannot see merged objects. It finds this segment, sees the newer format and
-    /// stops, instead of starting a new log.
+    /// The start position of the guard, if the listing has one.
     guard: Option<ArchivePosition>,
     merged: LogMergeOutcome,
 }
@@ -83,12 +85,14 @@ pub fn merge(
     if tip.is_none_or(|tip| tip.is_format_1()) {
         return Ok(merger.merged);
     } else if marked_format(&*timeline.bucket)? != Some(VERSION) {
+        // Format 1 has no packs, so record the current format before creating any.
         timeline.bucket.upload(MARKER, &mut &marker()[..])?;
     }
 
     merger.guard = merger.guard.max(format_1_guard(&objects));
-    // Leave the newest segments unmerged, because a second archiver may still need to compare them
-    // with its own.
+    // Leave the newest objects unmerged, because a second archiver may still need to compare its
+    // own segments with them. The margin is a quarter of a group, rounded up. With `FAN_IN`, that
+    // is 15 segments, or about 15 s of a busy source.
     let objects = &objects[..objects.len().saturating_sub(fan_in.div_ceil(4))];
 
     let mut rest = objects;
@@ -129,8 +133,8 @@ pub fn merge(
     if merger.merged.delete_error.is_none()
         && let Some(object) = pending.or(objects.last())
     {
-        // Listings go by name. A single segment is named after its start position, but a merged
-        // object after its end, so the next listing must start there to include it.
+        // Listings go by name. A segment is named after its start position, but a pack after its
+        // end, so the next listing must start there to include it.
         merger.merged.next =
             if object.level == 0 { object.extent.start } else { object.extent.end };
     }
@@ -142,8 +146,8 @@ impl LogMerger<'_> {
         object.level == 0 && Some(object.extent.start) == self.guard
     }
 
-    /// Deletes the log objects whose content is already in a larger, merged object. An interrupted
-    /// merge or a delayed archiver leaves such duplicates behind.
+    /// Deletes the log objects whose content is already in a pack. An interrupted merge or a
+    /// delayed archiver leaves such duplicates behind.
     fn delete_covered(&mut self, from: ArchivePosition) -> Result<(), ArchiveError> {
         let listing = self.timeline.list(from)?;
         self.guard = format_1_guard(&listing);
@@ -177,8 +181,9 @@ impl LogMerger<'_> {
             return Ok(());
         }
 
-        // The merged object is corrupt or missing. If the objects that it was made from are all
-        // still intact, delete a corrupt one, so that they are merged again.
+        // The pack is corrupt or missing, so keep its parts. If the intact parts cover its whole
+        // extent and the pack is corrupt, delete the pack, so that a later merge creates it again.
+        // `end` is the position up to which intact parts follow each other without a gap.
         let mut end = pack.extent.start;
         for part in parts {
             let bytes = self.timeline.fetch(&[*part], u64::MAX).remove(0);
@@ -197,7 +202,7 @@ impl LogMerger<'_> {
         }
     }
 
-    /// Downloads a merged log object, and returns true if it exists but fails verification.
+    /// Downloads a pack, and returns true if it exists but fails verification.
     fn is_corrupt(&mut self, pack: &LogObject) -> Result<bool, ArchiveError> {
         let bytes = self.timeline.fetch(&[*pack], u64::MAX).remove(0);
         Ok(bytes.is_ok() && self.verified_segments(pack, bytes)?.is_none())

@@ -146,7 +146,7 @@ impl CapacityMonitor {
         // needs the followers' reports to choose a successor.
         let is_new_leader_uninformed = !cx.leadership.is_local()
             && self.report_space_at_ms <= cx.leadership.since_ms + REPORT_INTERVAL_MS;
-        if std::mem::replace(&mut self.logged_space, log_space) != log_space {
+        if std::mem::replace(&mut self.last_event_space, log_space) != log_space {
             cx.output.event(ReplicaEvent::LogSpace(log_space));
         } else if now_ms < self.report_space_at_ms && !is_new_leader_uninformed {
             return;

@@ -2,9 +2,12 @@
 //! not.
 //!
 //! Each resource has a submodule: `memory`, `quota` (the operator's limit on the size of keys and
-//! values) and `log_space` (the disks). An *alarm* is a lasting reason why puts are rejected. The
-//! leader sends its alarms to the followers, so that every member reports them. An alarm clears
-//! automatically when its cause is gone.
+//! values) and `log_space` (the disk space for the write-ahead log). An *alarm* is a lasting reason
+//! why puts are rejected. The leader sends its alarms to the followers, so that every member
+//! reports them. An alarm clears automatically when its cause is gone.
+//!
+//! In this file, *log* always means the write-ahead log. Messages for the operator are emitted as a
+//! [`ReplicaEvent`].
 
 mod log_space;
 mod memory;
@@ -35,11 +38,13 @@ const REPORT_TTL_MS: u64 = 4 * REPORT_INTERVAL_MS;
 pub(crate) struct CapacityMonitor {
     memory: MemoryState,
     quota: quota::SizeQuota,
-    /// The free space of this server's log that was last reported in a log event.
-    logged_space: LogSpace,
+    /// The free space of this server's log in the last `ReplicaEvent::LogSpace`. Only a change
+    /// emits another event.
+    last_event_space: LogSpace,
     /// The time at which a full disk is next reported to the leader.
     report_space_at_ms: u64,
-    logged_alarms: CapacityAlarms,
+    /// The alarms in the last `ReplicaEvent::Alarms`.
+    last_event_alarms: CapacityAlarms,
     /// The time at which raised alarms are next sent to the followers.
     report_alarms_at_ms: u64,
     /// The alarms of the leader, and the time at which its report expires.
@@ -65,9 +70,9 @@ impl CapacityMonitor {
         CapacityMonitor {
             memory: MemoryState::new(config.max_memory_bytes),
             quota: quota::SizeQuota::new(config.quota_bytes(), config.start.was_quota_enforced),
-            logged_space: LogSpace::default(),
+            last_event_space: LogSpace::default(),
             report_space_at_ms: 0,
-            logged_alarms: CapacityAlarms::default(),
+            last_event_alarms: CapacityAlarms::default(),
             report_alarms_at_ms: 0,
             received_alarms: None,
             rejection: MemoryRejection::default(),
@@ -83,8 +88,13 @@ impl CapacityMonitor {
         let leader = self.leader_alarms(cluster_space.leadership);
         let quota = leader.quota || self.would_exceed_quota(store, 0);
         CapacityAlarms {
+            // The quota has no alarm of its own. An exceeded quota limits
+            // the size of the store and rejects puts as full memory does, so it raises the memory
+            // alarm. `quota` records that it is the cause.
             memory: quota || self.has_memory_alarm(store, cluster_space.leadership),
             quota,
+            // `Low` is the lowest level at which puts still fit. So `lacks(Low)` means that a log
+            // that puts depend on has too little space for them.
             disk: leader.disk || cluster_space.lacks(LogSpace::Low),
         }
     }
@@ -122,8 +132,8 @@ impl CapacityMonitor {
         self.received_alarms = Some((alarms, now_ms + REPORT_TTL_MS));
     }
 
-    /// Logs a change of the alarms. The leader also sends them to the followers, and repeats them
-    /// while any is raised. `log_space` is the free space of this server's log.
+    /// Emits an event if the alarms have changed. The leader also sends them to the followers, and
+    /// repeats them while any is raised. `log_space` is the free space of this server's log.
     pub(crate) fn report_alarms<R>(
         &mut self,
         store: &Store,
@@ -135,7 +145,7 @@ impl CapacityMonitor {
         let cluster_space = ClusterLogSpace::new(log_space, cx.leadership, cx.raft, cx.peers);
         let alarms = self.alarms(store, &cluster_space);
 
-        if std::mem::replace(&mut self.logged_alarms, alarms) != alarms {
+        if std::mem::replace(&mut self.last_event_alarms, alarms) != alarms {
             cx.output.event(ReplicaEvent::Alarms {
                 alarms,
                 max_memory_bytes: cx.config.max_memory_bytes,

@@ -64,15 +64,18 @@ enum LogScriptCommand {
     Create(u64),
     /// Queues the request to join the cluster with this id.
     Join(u64),
-    /// Takes steps of the log writer until there are none, or until a snapshot must be checked.
+    /// Takes steps of the log writer until there are none, or until it requests the check of a
+    /// snapshot from the leader. That step prints `check INDEX@TERM`, and `Verified` answers it.
     Run,
     /// Takes one step of the log writer.
     Next,
-    /// Reports whether the received snapshot is valid, and continues like `Run`.
+    /// Gives the log writer the result of the check that it has requested: true if the leader's
+    /// snapshot is valid, and false if it is corrupt. Then takes steps like `Run`.
     Verified(bool),
     /// Makes this server's own snapshot at this index durable.
     Snapshot(u64),
-    /// Completes the creation of the spare segment.
+    /// Completes the creation of the spare segment, the preallocated file in which the log
+    /// continues.
     SpareReady,
     /// Reports that the disk has no space for the spare segment.
     Refused,

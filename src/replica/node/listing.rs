@@ -97,7 +97,9 @@ impl<R> Replica<R> {
         entries
     }
 
-    /// Returns whether the member lists for clients omit the address of any member.
+    /// Returns whether the member lists for clients omit the address of any member. They do so if
+    /// this server may run on a copy of a member's data directory, and an address is not confirmed.
+    /// That address could lead a client of the copy to the original cluster.
     pub(super) fn hides_addresses(&self) -> bool {
         let mut members = self.raft.configuration().members.keys();
         self.may_be_copy() && members.any(|id| !self.is_address_confirmed(*id))

@@ -347,7 +347,7 @@ impl<S: RequestBody> BodyReader<S> {
 
         let permit =
             self.buffer_permit.get_or_insert_with(|| budgets.buffer_bytes.permit(budgets.client));
-        if permit.resize_for(self.method.row().mode == MethodMode::Renew, bytes) {
+        if permit.resize_for(self.method.properties().mode == MethodMode::Renew, bytes) {
             return Ok(());
         }
 

@@ -44,7 +44,7 @@ impl BodyCodec {
     /// API and mökv's own, and the codec and `method` determine which API the client has called.
     pub(super) fn status(self, method: Method, error: &Error) -> ErrorStatus {
         error.status(match self {
-            BodyCodec::Grpc { .. } => method.row().api,
+            BodyCodec::Grpc { .. } => method.properties().api,
             BodyCodec::Json => ApiFamily::Etcd,
             BodyCodec::Raw => ApiFamily::Native,
         })

@@ -90,7 +90,7 @@ impl CallOptions {
     ) -> ResponseEncoder {
         match (self.codec, self.key_call.clone()) {
             (BodyCodec::Grpc { .. }, _) => {
-                ResponseEncoder::Grpc(GrpcDialect::of(self.method.row().api, source))
+                ResponseEncoder::Grpc(GrpcDialect::of(self.method.properties().api, source))
             }
             (_, Some(call)) => ResponseEncoder::Raw(Box::new(RawEncoder::new(call))),
             (_, None) => {

@@ -83,12 +83,12 @@ impl EtcdMetrics {
 /// etcd's API has no such method.
 pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     let (service, name) = method.path()[1..].split_once('/')?;
-    let kind = match method.row().shape {
+    let kind = match method.properties().shape {
         CallShape::Unary | CallShape::Wait => "unary",
         CallShape::Stream | CallShape::Watch => "server_stream",
         CallShape::Duplex => "bidi_stream",
     };
-    (method.row().api == ApiFamily::Etcd).then_some([name, service, kind])
+    (method.properties().api == ApiFamily::Etcd).then_some([name, service, kind])
 }
 
 /// Replaces the labels `method` and `code` by etcd's gRPC labels. Returns `None` for a method that

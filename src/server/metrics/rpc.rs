@@ -168,7 +168,7 @@ impl CallObserver for RpcCounters {
         self.in_flight.update(|calls| calls + 1);
         if let Some(counts) = &self.etcd_counts[method as usize] {
             counts.started.inc();
-            if method.row().shape != CallShape::Duplex {
+            if method.properties().shape != CallShape::Duplex {
                 counts.received.inc();
             }
         }
@@ -237,7 +237,7 @@ impl CallObserver for RpcCounters {
 }
 
 fn has_one_response(method: Method) -> bool {
-    matches!(method.row().shape, CallShape::Unary | CallShape::Wait)
+    matches!(method.properties().shape, CallShape::Unary | CallShape::Wait)
 }
 
 #[cfg(test)]

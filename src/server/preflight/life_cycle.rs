@@ -1,4 +1,15 @@
 //! Reports the state of a data directory, and what the next start does with it.
+//!
+//! A server starts in *steps*: it scans the directory, and [`next_step`] chooses a [`StartStep`]
+//! from the scan and the settings. The checks here call the same function, but only describe the
+//! step and do not execute it.
+//!
+//! The step `Fail` rejects the start with a [`StartError`]. Its `fix` is the advice that the
+//! operator reads. Its `remedy` is the kind of action that is needed, as an enum for code to match
+//! on. Two remedies matter here:
+//!
+//! - `Import`: the directory has etcd's files, which cannot be imported as they are.
+//! - `KeepOne`: the directory has two conflicting sets of files, and one must be moved away.
 
 use super::data_format::check_formats;
 use super::{CheckResult, PreflightCheck, ServerSettings};
@@ -77,9 +88,13 @@ pub(super) fn check_data(
                 ..PreflightCheck::ok(NAME, describe(&format!("is refused: {cause}")))
             }
         }
+        // The start succeeds only if the other members have migrated from etcd. This check does not
+        // ask them, so it reports the error with which the start would otherwise fail.
         ref step @ StartStep::AskToJoinMigrated(StartError { fix: Some(ref fix), .. }) => {
             PreflightCheck::fail(NAME, describe(&step.to_string()), fix.clone())
         }
+        // `Open` runs the member from its files, but they have failed verification. To heal is to
+        // replace corrupt data with that of the other members, which a timeout of 0 turns off.
         StartStep::Open if formats.outcome == CheckResult::Fail => PreflightCheck::warn(
             NAME,
             describe(match start_options.settings.heal_timeout_ms {
@@ -90,6 +105,8 @@ pub(super) fn check_data(
             }),
             "keep the directory until the data is safe elsewhere",
         ),
+        // `Force` makes a new cluster of this member's data (`force-new-cluster`), so it needs
+        // files that pass verification.
         StartStep::Force if formats.outcome == CheckResult::Fail => PreflightCheck::warn(
             NAME,
             describe("is refused"),
@@ -98,20 +115,26 @@ pub(super) fn check_data(
         StartStep::Open => {
             PreflightCheck::ok(NAME, describe(state.describe_open_step(&start_options)))
         }
+        // Any other step does more than a normal start, such as an import or the completion of an
+        // interrupted move of files, so warn about it.
         step => PreflightCheck {
             outcome: CheckResult::Warn,
             ..PreflightCheck::ok(NAME, describe(&step.to_string()))
         },
     };
 
-    let is_outside = start_options.preferred_member_dir() == MemberDir::EtcdSubdir
+    // The settings call for `member/mokv`, but the member's files are directly in the data
+    // directory.
+    let is_outside_etcd_subdir = start_options.preferred_member_dir() == MemberDir::EtcdSubdir
         && state.member_dir == MemberDir::DataDir
         && state.has_data;
-    let copies = data_dir::describe_quarantine(&StdFiles::new(settings), state.member_dir);
-    let layout = is_outside.then(|| check_layout(&start_options.data_dir));
+    // A quarantine directory holds data that an earlier start has set aside instead of deleting it.
+    let quarantine_summary =
+        data_dir::describe_quarantine(&StdFiles::new(settings), state.member_dir);
+    let layout = is_outside_etcd_subdir.then(|| check_layout(&start_options.data_dir));
     [formats, check]
         .into_iter()
-        .chain(copies.map(|text| PreflightCheck::ok("quarantine", text)))
+        .chain(quarantine_summary.map(|text| PreflightCheck::ok("quarantine", text)))
         .chain(layout)
         .collect()
 }

@@ -202,7 +202,9 @@ impl ClientService {
         };
 
         guard::authorize(&envelope.request, &envelope.head, guard::CallPhase::Handler, cx)?;
-        cx.wait_until_readable(ReadConsistency::stale_if(guard::is_stale(&envelope.request)))?;
+        cx.wait_until_readable(ReadConsistency::stale_if(guard::allows_stale_read(
+            &envelope.request,
+        )))?;
         Ok(cx.permissions()?.readable())
     }
 

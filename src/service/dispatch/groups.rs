@@ -1,14 +1,8 @@
 //! Proposes a group of small writes together, without the cost of an ordinary call for each write.
 //!
-//! The *service* runs on the first executor (thread), and owns the replica. A *worker* is any other
-//! executor. A worker collects the small writes of one client that need the same checks, and sends
-//! them here as a *group* (`shards/writes.rs`). An *ordinary call* has its own entry in the
-//! service's table `calls`, and runs its own handler. To *open* a call is to create that entry.
-//!
-//! Writes wait in a *lane*, which is the queue of one kind of write, until the replica has capacity
-//! and *admits* them. A lane serves its clients in a fair order, and a *ticket* gives a write's
-//! position among those of its client. A group is admitted in *parts*: runs of its writes that are
-//! proposed at once.
+//! An *ordinary call* has its own entry in the service's table `calls`, and runs its own handler.
+//! To save that work, the thread that has a client's connection (a *worker*) collects the client's
+//! small writes that need the same checks. It sends them here as one *group* (`shards/writes.rs`).
 //!
 //! ```text
 //!   group ── checks ──> waits in its lane ── one part at a time ──> replica ── results ──> worker
@@ -16,16 +10,23 @@
 //!              └───────────────┴──── anything unusual ─────────────────┴──> ordinary calls
 //! ```
 //!
-//! This module handles only the fast path. The writes become ordinary calls, in the state that they
-//! have reached, at a rejection, a failure, a cancellation, a near deadline or a large response,
-//! and if they must be *recorded* for a log or for `mokv top`. So the rules for those cases are
-//! implemented only once. A waiting write keeps its position in the lane. A write that is already
-//! in the replica becomes a call that awaits its commit, and is submitted again only if that call
-//! retries.
+//! 1. `receive_group` authorizes all writes of the group.
+//! 2. If the replica has no capacity, or other writes are waiting, the group waits in its *lane*.
+//!    That is the queue for its kind of write, which serves the clients in a fair order.
+//! 3. `propose_part` proposes a *part*: as many of the group's next writes as fit. The rest follows
+//!    in later parts.
+//! 4. `collect_for_worker` buffers the result of each applied write, and `send_results` returns the
+//!    results to the worker, which builds the responses.
 //!
-//! The *template* is the call that the group's first write would have. It is not in the table of
-//! open calls. It holds the result of the caller's checks and the waiting times, which are copied
-//! if the writes become ordinary calls.
+//! # Falling back to ordinary calls
+//!
+//! This module handles only the fast path. The writes become ordinary calls at a rejection, a
+//! failure, a cancellation, a near deadline or a large response, and if a log or `mokv top` must
+//! record them. So the rules for those cases are implemented only once.
+//!
+//! Each call continues from the state that its write has reached. A waiting write keeps its
+//! position in the lane. A write that is already proposed becomes a call that waits for its commit,
+//! and is proposed again only if that call retries.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -48,43 +49,41 @@ use crate::service::slots::CallSlots;
 use crate::store::{ApplyOutcome, CommandEffect, PREFETCH_KEYS};
 use crate::types::{UserId, response_bytes};
 
-/// The maximum size of the writes that are proposed at once from a group (the small writes of one
-/// client that arrived together). Before the next part, the waiting writes of other clients may go
+/// The size at which a part ends. Before the next part, the waiting writes of other clients may go
 /// first, and the memory limit is checked again.
 const MAX_PART_BYTES: usize = 16 << 10;
 
-/// The state of small writes that arrived together from one client, and are authorized and proposed
-/// as a group. To save work, they have no entries in the table of open calls.
+/// The state of all grouped writes, which have no entries in `calls`.
 #[derive(Default)]
 pub(super) struct GroupedWrites {
     /// The groups that wait for admission. The id of a group is that of its last write.
     waiting: BTreeMap<CallId, WaitingGroup>,
     /// The total size of the commands in the waiting groups.
     waiting_bytes: usize,
-    /// For each write that waits as part of a group, the id of that group and the write's own
-    /// position in the queue of waiting writes. If the group is broken up into separate calls, the
-    /// write keeps that position.
+    /// For each write of a waiting group, the id of that group and the write's own ticket (its
+    /// position in the lane). The write keeps that ticket if it becomes an ordinary call.
     tickets: CallSlots<(CallId, WriteTicket)>,
-    /// The writes from groups that are proposed and not yet applied. They have no entries in the
-    /// table of open calls, so their results are matched to them here.
+    /// The grouped writes that are proposed and not yet applied. Their results are matched to them
+    /// here.
     proposed: CallSlots<ProposedWrite>,
     /// The results that are not sent yet, by worker.
     results: Vec<Vec<WriteResult>>,
 }
 
-/// Small writes of one client that are authorized and proposed together. They have no call state of
-/// their own, so `template` holds the authenticated user and the waiting times. It is copied if a
-/// write later needs its own call, for example to report a failure.
+/// A group, and the call state that its writes share.
 struct CheckedGroup {
     group: Box<WriteGroup>,
+    /// The call that the group's first write would have. It is not in `calls`. It holds the
+    /// authenticated user and the waiting times, which are copied if a write becomes an ordinary
+    /// call.
     template: ServiceCall,
 }
 
-/// A group that waits in its lane (the queue for its kind of write) until the replica has capacity.
+/// A group that waits in its lane until the replica has capacity.
 struct WaitingGroup {
     checked: Box<CheckedGroup>,
-    /// The position of the whole group in the queue of waiting writes. The following positions are
-    /// reserved for its writes, in case the group is broken up into separate calls.
+    /// The position of the whole group in the lane. The following positions are reserved for its
+    /// writes, in case they become ordinary calls.
     ticket: WriteTicket,
     /// The earliest time at which one of the group's writes may time out. The group is then broken
     /// up into separate calls, each with its own deadline.
@@ -93,21 +92,18 @@ struct WaitingGroup {
 
 /// A grouped write that was passed to the replica and waits for its commit.
 struct ProposedWrite {
-    /// The call state (authenticated user and waiting times) that all writes proposed together with
-    /// this one share. It is copied if this write needs its own call, for example to report a
-    /// failure.
-    part: Rc<RefCell<ServiceCall>>,
+    /// The template that all writes of the same part share (see `new_part_template`).
+    part_template: Rc<RefCell<ServiceCall>>,
     envelope: Arc<CallEnvelope>,
     ticket: WriteTicket,
     permits: CallPermits,
 }
 
-/// Methods that authorize a group (the small writes of one client that arrived together), queue it
-/// until the replica has capacity, and propose it.
+/// Methods that authorize a group, queue it in its lane, and propose it.
 impl ClientService {
-    /// Handles the small writes of one client that another thread has collected into a group.
-    /// Proposes as many as the replica has capacity for, and queues the rest. If the group fails a
-    /// check or too many groups are waiting, runs each remaining write as a separate call.
+    /// Handles a group from a worker. Proposes as many writes as the replica has capacity for, and
+    /// queues the rest. If the group fails a check or the waiting groups are too large, runs each
+    /// remaining write as an ordinary call.
     pub(super) fn receive_group(&mut self, group: Box<WriteGroup>, now_ms: u64) {
         debug_assert!(group.writes.len() >= 2, "a worker sends a lone write as an ordinary call");
 
@@ -136,9 +132,8 @@ impl ClientService {
         }
     }
 
-    /// Proposes the next writes of the group `id`, which has reached the front of the queue of
-    /// writes that wait for the replica's capacity. If none can be proposed, runs each as a
-    /// separate call, which then waits or fails on its own.
+    /// Proposes the next part of the group `id`, which has reached the front of its lane. If no
+    /// write can be proposed, runs each as an ordinary call, which then waits or fails on its own.
     pub(super) fn continue_group(&mut self, id: CallId, now_ms: u64) {
         let mut waiting = self.groups.waiting.remove(&id).expect("a queued group waits");
         let template = &mut waiting.checked.template;
@@ -183,8 +178,7 @@ impl ClientService {
             && cx.permissions().is_ok_and(|permissions| guard::permits_all(requests, permissions))
     }
 
-    /// Puts a group into its lane (the queue for its kind of write), with a timer for the earliest
-    /// deadline of its writes.
+    /// Puts a group into its lane, with a timer for the earliest deadline of its writes.
     fn queue_group(&mut self, mut checked: Box<CheckedGroup>, now_ms: u64) {
         let CheckedGroup { group, template } = &mut *checked;
         self.recorder.record_wait(template, now_ms);
@@ -230,8 +224,11 @@ impl ClientService {
         // With access control, each command in the log also holds the id of its user.
         let user = template.state.caller.user.ok().filter(|user| *user != UserId::NOBODY);
         let user_bytes = user.map_or(0, |user| size_of_val(&user));
-        let part = Rc::new(RefCell::new(self.begin_commit(template, group.request_ms, now_ms)));
-        let ticket = self.writes[lane].new_ticket(0);
+        let part_template =
+            Rc::new(RefCell::new(self.new_part_template(template, group.request_ms, now_ms)));
+
+        // The part and its writes share one ticket number, and each ticket has its own size.
+        let empty_ticket = self.writes[lane].new_ticket(0);
 
         let mut ids = Vec::with_capacity(group.writes.len());
         let mut len_bytes = 0;
@@ -247,25 +244,29 @@ impl ClientService {
             if self.groups.tickets.take(write.id).is_none() {
                 self.pending_writes += 1;
             }
-            let ticket = ticket.with_bytes(write.len_bytes + user_bytes);
-            let proposed =
-                ProposedWrite { part: Rc::clone(&part), envelope: write.envelope, ticket, permits };
+            let write_ticket = empty_ticket.with_bytes(write.len_bytes + user_bytes);
+            let proposed = ProposedWrite {
+                part_template: Rc::clone(&part_template),
+                envelope: write.envelope,
+                ticket: write_ticket,
+                permits,
+            };
             self.groups.proposed.insert(write.id, proposed);
         }
         if ids.is_empty() {
             return false;
         }
 
-        let ticket = ticket.with_bytes(len_bytes + ids.len() * user_bytes);
-        self.writes[lane].admit(template.state.client, ticket, now_ms);
+        let part_ticket = empty_ticket.with_bytes(len_bytes + ids.len() * user_bytes);
+        self.writes[lane].admit(template.state.client, part_ticket, now_ms);
         self.replica.request_group(ids, user, group.take_commands(len_bytes), now_ms);
         true
     }
 
-    /// Returns the call state that the writes now being proposed from a group share: a copy of the
-    /// group's `template` that waits for a commit. It measures their commit time, while the rest of
-    /// the group keeps waiting in the queue.
-    fn begin_commit(
+    /// Returns the template for a new part: a copy of the group's `template` that waits for a
+    /// commit. It measures the part's commit time, while the rest of the group keeps waiting in the
+    /// lane.
+    fn new_part_template(
         &self,
         template: &mut ServiceCall,
         request_ms: u32,
@@ -273,20 +274,23 @@ impl ClientService {
     ) -> ServiceCall {
         self.recorder.record_wait(template, now_ms);
 
-        let mut part = template.new_sibling(Arc::clone(&template.envelope), &self.shared.limits);
-        part.state.caller = template.state.caller;
-        part.wait = CallWait::Commit;
-        part.trace.times = CallTimes { request_ms, ..part.trace.times };
-        part
+        let mut part_template =
+            template.new_sibling(Arc::clone(&template.envelope), &self.shared.limits);
+        part_template.state.caller = template.state.caller;
+        part_template.wait = CallWait::Commit;
+        part_template.trace.times = CallTimes { request_ms, ..part_template.trace.times };
+        part_template
     }
 
-    /// Reserves what the next write of a group needs from the budgets that all clients share: the
-    /// keys that a transaction may visit, and the memory for its response. Other writes need
-    /// nothing, and get `Some(None)`. Returns `None` if no write is left, or if it would have to
-    /// wait for a budget.
+    /// Reserves what the next write of a group needs from the budgets that all clients share. A
+    /// transaction needs the keys that it may visit, and the memory for its response.
     ///
-    /// `position` is the number of writes already chosen for this proposal. It decides when the
-    /// next keys are prefetched.
+    /// Returns the write's permits, or `None` if no write is left or the write would have to wait
+    /// for a budget. [`CallPermits`] is itself an `Option`, so `Some(None)` means that the write
+    /// may be proposed and holds no permits.
+    ///
+    /// `position` is the number of writes already chosen for this part. It decides when the next
+    /// keys are prefetched.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -295,6 +299,7 @@ impl ClientService {
         now_ms: u64,
     ) -> Option<CallPermits> {
         let write = group.writes.front()?;
+        // Only transactions need permits.
         let Some(txn) = write.txn() else { return Some(None) };
 
         if position.is_multiple_of(PREFETCH_KEYS) {
@@ -319,12 +324,10 @@ impl ClientService {
     }
 }
 
-/// Methods that send the results of writes that were proposed as a group to the thread that has
-/// their connections, which builds the responses.
+/// Methods that return the results of grouped writes to their workers.
 impl ClientService {
-    /// If the applied write `id` was proposed as part of a group, buffers its result and returns
-    /// `None`. `send_results` later passes it to the thread that has the write's connection, which
-    /// builds the response.
+    /// If the applied write `id` is from a group, buffers its result for `send_results` and returns
+    /// `None`.
     ///
     /// Returns the result instead if the write's own call must handle it. That is the case if the
     /// write is not from a group, has failed, has a large response, or must be recorded for a log
@@ -339,9 +342,9 @@ impl ClientService {
         let limits = &self.shared.limits;
 
         let needs_record = {
-            let part = &mut *write.part.borrow_mut();
-            self.recorder.record_wait(part, now_ms);
-            self.recorder.is_counting() || is_slow(part.trace.times, limits)
+            let part_template = &mut *write.part_template.borrow_mut();
+            self.recorder.record_wait(part_template, now_ms);
+            self.recorder.is_counting() || is_slow(part_template.trace.times, limits)
         };
         let is_small = |effect: &CommandEffect| match effect {
             CommandEffect::Txn(response) => response_bytes(response) <= limits.small_response_bytes,
@@ -352,7 +355,7 @@ impl ClientService {
                 (revision, effect)
             }
             _ => {
-                self.await_commit(id, write);
+                self.open_call_for_proposed(id, write);
                 return Some(applied);
             }
         };
@@ -362,16 +365,15 @@ impl ClientService {
 
         self.groups.results.resize_with(self.layout.executors, Vec::new);
         let results = &mut self.groups.results[usize::from(id.executor)];
-        // The results of the writes that were proposed together with this one arrive next, so
-        // allocate space for all at once. Each of those writes holds a reference to `write.part`,
-        // so the reference count is their number.
-        results.reserve(Rc::strong_count(&write.part));
+        // The results of the other writes of this part arrive next, so allocate space for all at
+        // once. Each of those writes holds a reference to `part_template`, so the reference count
+        // is their number.
+        results.reserve(Rc::strong_count(&write.part_template));
         results.push(WriteResult { id, envelope: write.envelope, revision, effect });
         None
     }
 
-    /// Sends the buffered results of applied writes to the threads that have their connections, in
-    /// one message for each thread.
+    /// Sends the buffered results, in one message for each worker.
     pub(super) fn send_results(&mut self) {
         for (worker, results) in self.groups.results.iter_mut().enumerate() {
             if !results.is_empty() {
@@ -386,29 +388,28 @@ impl ClientService {
     }
 }
 
-/// Methods that give the writes of a group their own entries in the table of open calls. Only such
-/// calls implement failures, cancellation and timeouts.
+/// Methods that turn grouped writes into ordinary calls.
 impl ClientService {
-    /// If the write `id` is part of a group, and so has no call of its own, creates one, so that
+    /// If the write `id` belongs to a group, and so has no call of its own, creates one, so that
     /// the write can fail, time out or be cancelled. If the group is not proposed yet, all its
     /// writes get calls.
     pub(super) fn ungroup(&mut self, id: CallId, now_ms: u64) {
         if let Some(write) = self.groups.proposed.take(id) {
-            self.await_commit(id, write);
+            self.open_call_for_proposed(id, write);
         } else if let Some(&(group, _)) = self.groups.tickets.get(id) {
             let waiting = self.groups.waiting.remove(&group).expect("its group waits");
             self.dissolve(group, waiting, now_ms);
         }
     }
 
-    /// Opens a call for a grouped write that is already in the replica. The call waits for the
-    /// commit.
-    fn await_commit(
+    /// Creates an ordinary call for a grouped write that is already proposed, and returns at once.
+    /// The call starts in the state of waiting for its commit.
+    fn open_call_for_proposed(
         &mut self,
         id: CallId,
-        ProposedWrite { part, envelope, ticket, permits }: ProposedWrite,
+        ProposedWrite { part_template, envelope, ticket, permits }: ProposedWrite,
     ) {
-        let mut call = self.call_from_template(&part.borrow(), envelope, ticket);
+        let mut call = self.call_from_template(&part_template.borrow(), envelope, ticket);
         call.state.is_write_unresolved = true;
         call.state.permits = permits;
         self.calls.insert(id, call);
@@ -437,9 +438,8 @@ impl ClientService {
         self.writes[waiting.ticket.lane].remove(template.state.client, waiting.ticket);
     }
 
-    /// Creates the call state for a write that was so far handled as part of a group. The awaited
-    /// event, the waiting times and the authenticated user are copied from `template`, the state
-    /// that the group shares.
+    /// Creates the ordinary call for a grouped write. The awaited event, the waiting times and the
+    /// authenticated user are copied from `template`, which is that of its group or its part.
     fn call_from_template(
         &self,
         template: &ServiceCall,

@@ -27,7 +27,7 @@
 //! | `offloaded` | the watch streams whose responses a worker builds. The service only *relays* the store's events to that worker |
 //! | `trace` | a call's measurements for the logs. `trace.draft` is the unfinished log record of a proposed write |
 //! | `Credit` | flow control: the client has read a stream's previous response, so the stream may produce the next |
-//! | `row()` | a method's fixed properties, from the table in `methods.rs`: whether it writes (`mode`), and its pattern of messages (`shape`) |
+//! | `properties()` | a method's fixed properties, from the table in `methods.rs`: whether it writes (`mode`), and its pattern of messages (`shape`) |
 
 mod batches;
 mod draining;
@@ -353,7 +353,9 @@ impl ClientService {
                 RequestFailure::Overloaded | RequestFailure::ProposalDropped => true,
                 // Renewing a lease twice is harmless, so a renewal is retried even if it may have
                 // been applied.
-                RequestFailure::OutcomeUnknown => call.method().row().mode == MethodMode::Renew,
+                RequestFailure::OutcomeUnknown => {
+                    call.method().properties().mode == MethodMode::Renew
+                }
                 _ => false,
             };
             if !is_transient || now_ms >= call.state.give_up_ms || call.is_closed {
@@ -609,7 +611,7 @@ impl ClientService {
         // `Lock` or `Campaign` call (`CallShape::Wait`) stays open anyway, so that the lock can be
         // released if the response cannot be delivered.
         if bytes <= limits.small_response_bytes
-            && envelope.request.method().row().shape != CallShape::Wait
+            && envelope.request.method().properties().shape != CallShape::Wait
         {
             return self.end(id, Ok(Some(response)), now_ms);
         }
@@ -622,9 +624,10 @@ impl ClientService {
         // exceeds its reservation if the data grew before the write was applied.
         state.permit(BudgetKind::ResponseBytes, &self.shared).charge(bytes);
         let held = self.shared.budget(BudgetKind::ResponseBytes).held_by(state.client);
-        // The response to an applied write already exists, so it may exceed the budget. A client
-        // that never reads could pile up such responses without bound. Allow it an excess of one
-        // more budget, and beyond that report only that the write was executed.
+        // The response to an applied write already exists, so it may exceed the response budget
+        // that all clients share. A client that never reads could pile up such responses without
+        // bound. So if this client alone now holds more than twice the limit, drop the response,
+        // and report only that the write was executed.
         if *wait == CallWait::Commit && held > 2 * limits.response_bytes {
             return self.end(id, Err(Error::Unsent), now_ms);
         }

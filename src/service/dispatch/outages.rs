@@ -34,7 +34,7 @@ impl ClientService {
         method: Method,
         now_ms: u64,
     ) -> Option<Error> {
-        if head.access < method.row().access {
+        if head.access < method.properties().access {
             return Some(Error::NotAdmin);
         }
 
@@ -98,7 +98,7 @@ impl ClientService {
         let is_retried = reason == NotReadyReason::NoMajority
             && head.has_quirk(ClientQuirk::FailsOverByText)
             && !head.requires_leader
-            && call.method().row().shape == CallShape::Unary
+            && call.method().properties().shape == CallShape::Unary
             && !call.is_closed;
         let is_recent = now_ms < self.replica.majority_missing_since_ms()? + DELAY_PERIOD_MS;
 
@@ -128,7 +128,8 @@ impl ClientService {
         let must_end = |call: &ServiceCall| {
             let method = call.method();
             let state = &call.state;
-            let is_writing = method.row().mode == MethodMode::Write && state.is_write_unresolved;
+            let is_writing =
+                method.properties().mode == MethodMode::Write && state.is_write_unresolved;
             is_store_stream(method)
                 && !is_writing
                 && !call.is_closed
@@ -182,5 +183,5 @@ fn error_for(head: &CallHead, error: Error) -> Error {
 /// Returns whether a call lasts for as long as its client wants and depends on the store. Such a
 /// call would stall unnoticed if this member stopped applying entries.
 fn is_store_stream(method: Method) -> bool {
-    method.is_endless() && method.row().permission != RequiredPermission::Public
+    method.is_endless() && method.properties().permission != RequiredPermission::Public
 }

@@ -176,7 +176,7 @@ impl ClientService {
         let call = self.calls.expect_mut(id);
         let method = call.method();
         let is_logged = is_admin_change(method)
-            || self.shared.limits.audit_enabled && method.row().mode == MethodMode::Write;
+            || self.shared.limits.audit_enabled && method.properties().mode == MethodMode::Write;
         if is_logged && call.trace.draft.is_none() {
             call.trace.draft = Some(draft_of(call, self.replica.store().auth()).into());
         }
@@ -441,7 +441,7 @@ fn watch_record(
 fn outcome(call: &ServiceCall, result: &Result<Option<Response>, Error>) -> CallOutcome {
     let state = &call.state;
     let method = call.method();
-    let is_write = method.row().mode == MethodMode::Write;
+    let is_write = method.properties().mode == MethodMode::Write;
     match (result, &state.applied) {
         (Err(error), _) => CallOutcome::of(error),
         _ if !state.is_cancelled => CallOutcome::Ok,

@@ -1,16 +1,19 @@
-//! Serves transactions that return more keys than may be collected while a log entry is applied.
-//! Only the limits of a plain range apply to them.
+//! Serves transactions whose responses have too many keys to collect in one step.
 //!
-//! There are two kinds. Both first get their response without the keys, and then read the keys at
-//! one revision. A *hold* keeps that revision readable despite compactions, unless the store drops
-//! it for lack of memory. The response is sent in *chunks*, from an *outline* that lists its
-//! encoded fields and the ranges still to be read (`chunked_response.rs`).
+//! The store collects the response of an ordinary transaction all at once, so it limits the number
+//! of returned keys. This module runs a larger transaction without collecting its keys. It then
+//! reads them at one fixed revision, a slice at a time, and sends the response in pieces called
+//! *chunks*. Only the limits of a plain range apply to such a response.
 //!
-//! ```text
-//!   only reads             the store chooses the branches     ──> the ranges at that revision
-//!   deletes with prev_kv   apply rejects it, without effect;
-//!                          it is logged again without prev_kv ──> the ranges at the revision before it
-//! ```
+//! - [`LargeQuery`] serves a read-only transaction. The store evaluates the compares and chooses
+//!   the branches. The ranges are then read at the same revision.
+//! - [`LargeDelete`] serves a transaction whose deletes have `prev_kv`. Apply has rejected it as
+//!   too large, without effect. It is proposed again without `prev_kv`, and the deleted keys are
+//!   then read at the revision before it.
+//!
+//! Both take a *hold*, which keeps their revision readable despite compactions. The store may
+//! cancel a hold for lack of memory. Both describe their response in an *outline*, which lists the
+//! encoded fields and the ranges that are still to be read (`chunked_response.rs`).
 //!
 //! Without `prev_kv`, apply does not check the permission to read. That is safe because `guard.rs`
 //! checks the client's original request before each run of the call, and so before the proposal and
@@ -75,6 +78,9 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
             if self.chunked.as_ref().is_some_and(ChunkedResponse::is_sending) {
                 return Err(Error::ReadEnded.into());
             }
+            // First free the keys that the abandoned attempt has collected. `free_some` frees one
+            // slice per run, so that it does not block the thread, and returns true once none are
+            // left.
             if self.free_some(keys_per_slice, cx) {
                 cx.wait_until_caught_up()?;
                 *self = LargeQuery::new(std::mem::take(&mut self.request), cx);
@@ -84,7 +90,8 @@ impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
         } else if let Some((response, at)) =
             cx.replica.reader().advance_query(&mut self.query, keys_per_slice)?
         {
-            let mut outline = OutlineBuilder { lacks_ranges: true, ..OutlineBuilder::default() };
+            let mut outline =
+                OutlineBuilder { has_unread_ranges: true, ..OutlineBuilder::default() };
             let header = Some(cx.header_at(at));
             outline.add_txn(&self.request, TxnResponse { header, ..response });
             self.chunked = Some(ChunkedResponse::new(outline.items, at));
@@ -172,6 +179,9 @@ impl LargeDelete {
         cx.state.executed_at = Some(at);
         cx.release(BudgetKind::TxnKeys);
         if let Some(hold) = &self.hold {
+            // The store cancels a hold that retains too much history, and the deleted keys are now
+            // history. Do not count them against this hold, or the next compaction could cancel it
+            // before they are sent.
             cx.replica.reader().exempt_history(hold, at);
         }
 
@@ -203,9 +213,10 @@ impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
         if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
             return Err(Error::ReadEnded.into());
         }
-        // With an older store format, a member can get the result of a write from the leader before
-        // it has applied the write itself. Wait for that, because the deleted keys are read from
-        // the local store.
+        // A follower whose log is full delegates a delete to the leader, and gets the result before
+        // it has applied the delete itself (`replica/requests/delegate.rs`). The deleted keys are
+        // read from the local store, so sleep briefly and check again. `sleep_or_fail` returns the
+        // error instead once the call has no time left.
         if store.revision() < at {
             return Err(cx.sleep_or_fail(Error::NotCaughtUp));
         }
@@ -243,7 +254,7 @@ fn clear_prev_kv(request: &mut TxnRequest) -> bool {
 struct OutlineBuilder {
     /// True if the store has evaluated the transaction without reading its ranges, as for a large
     /// read-only one. Their empty results are then replaced by requests to read the keys later.
-    lacks_ranges: bool,
+    has_unread_ranges: bool,
     items: Vec<OutlineItem>,
     /// The deletes that were added so far. A key that two of them cover is returned only by the
     /// first.
@@ -262,7 +273,7 @@ impl OutlineBuilder {
 
     fn add_result(&mut self, operation: Option<&Request>, result: ResponseOp) {
         match (operation, result.response) {
-            (Some(Request::RequestRange(range)), _) if self.lacks_ranges => {
+            (Some(Request::RequestRange(range)), _) if self.has_unread_ranges => {
                 let keys = OutlineItem::Keys(RangeKeys { tag: KVS, request: range.clone() });
                 self.nest(RESPONSE_RANGE, |outline| outline.items.push(keys));
             }

@@ -263,7 +263,7 @@ mod tests {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    let shape = Method::by_path(&path).expect(&path).row().shape;
+                    let shape = Method::by_path(&path).expect(&path).properties().shape;
                     assert_eq!(method.client_streaming(), shape == CallShape::Duplex, "{path}");
                     assert_eq!(
                         method.server_streaming(),

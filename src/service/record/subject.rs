@@ -205,7 +205,7 @@ fn txn_of(request: &Request) -> Option<&TxnRequest> {
 pub(in crate::service) fn is_write(request: &Request) -> bool {
     match request {
         Request::Txn(txn) => !is_read_only(txn),
-        _ => request.method().row().mode == MethodMode::Write,
+        _ => request.method().properties().mode == MethodMode::Write,
     }
 }
 
@@ -216,15 +216,15 @@ pub(in crate::service) fn is_administrative(request: &Request) -> bool {
         // `mokv top` repeats this call every second, which would flood the audit log.
         Request::Top(_) => false,
         Request::Alarm(alarm) => alarm.action() != AlarmAction::Get,
-        _ => request.method().row().permission == RequiredPermission::Root,
+        _ => request.method().properties().permission == RequiredPermission::Root,
     }
 }
 
 /// Returns whether a method changes users, roles, quotas, members or the leader.
 pub(in crate::service) fn is_admin_change(method: Method) -> bool {
-    let row = method.row();
-    row.permission == RequiredPermission::Root
-        && row.mode == MethodMode::Write
+    let properties = method.properties();
+    properties.permission == RequiredPermission::Root
+        && properties.mode == MethodMode::Write
         && method != Method::Compact
 }
 

@@ -26,7 +26,7 @@ use crate::service::auth::token::CallerCredential;
 use crate::service::call::CallEnvelope;
 use crate::service::call_id::CallId;
 use crate::service::error::Error;
-use crate::service::guard::is_stale;
+use crate::service::guard::allows_stale_read;
 use crate::service::handlers::range::{is_plain_get, point_response};
 use crate::service::methods::{Request, Response};
 use crate::service::response::GetResponses;
@@ -125,7 +125,7 @@ impl BatchedGet {
     /// batch only if these values are equal.
     fn batch_key(&self) -> (impl PartialEq, &CallerCredential) {
         let CallEnvelope { head, request, .. } = &*self.envelope;
-        ((head.access, head.requires_leader, is_stale(request)), &head.credential)
+        ((head.access, head.requires_leader, allows_stale_read(request)), &head.credential)
     }
 }
 

@@ -216,7 +216,7 @@ impl WorkerShard {
             Err(envelope) => {
                 // Send the writes that were collected from this client first, so that its writes
                 // keep their order.
-                if envelope.request.method().row().mode == MethodMode::Write {
+                if envelope.request.method().properties().mode == MethodMode::Write {
                     self.close_group_of(envelope.head.client);
                 }
                 self.forward_to_service(id, CallInput::Open(envelope));

@@ -206,7 +206,7 @@ impl SoloCluster {
             let request = method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap();
             let rejection = self.open_as(credential, request);
             let is_refused = errors.iter().any(|error| rejection == Some(error.to_string()));
-            let is_public = method.row().permission == RequiredPermission::Public;
+            let is_public = method.properties().permission == RequiredPermission::Public;
             assert_eq!(is_refused, !is_public, "{method:?} with {credential:?}: {rejection:?}");
             self.close();
         }
@@ -272,7 +272,7 @@ fn an_open_stream_outlives_changes_of_others_but_not_its_password() {
     for kind in [TokenKind::Simple, TokenKind::Jwt] {
         for method in Method::VARIANTS.iter().filter(|it| it.is_endless()) {
             let request = match method {
-                _ if method.row().permission == RequiredPermission::Public => continue,
+                _ if method.properties().permission == RequiredPermission::Public => continue,
                 Method::Lock => Request::Lock(LockRequest { name: queue(), lease: 0 }),
                 Method::Campaign => {
                     Request::Campaign(CampaignRequest { name: queue(), ..Default::default() })
@@ -659,8 +659,9 @@ fn only_listed_methods_are_answered_while_it_is_unknown_whether_access_control_i
         solo.run(1);
     }
     solo.is_disk_hung = true;
-    let methods =
-        Method::VARIANTS.iter().filter(|it| it.row().permission != RequiredPermission::Public);
+    let methods = Method::VARIANTS
+        .iter()
+        .filter(|it| it.properties().permission != RequiredPermission::Public);
     let empty = methods.map(|it| it.decode(Bytes::new(), ClientLimits::default().txn).unwrap());
     let stale = RangeRequest { serializable: true, ..all_keys() };
     let valid = [

@@ -14,7 +14,7 @@ fn awaiting() -> ClientLimits {
 fn a_new_store_rejects_all_key_access_but_is_ready() {
     let mut solo = ready(awaiting());
     let has_keys = |method: &&Method| {
-        method.row().permission == RequiredPermission::Keys
+        method.properties().permission == RequiredPermission::Keys
             || [Method::Watch, Method::Snapshot].contains(method)
     };
     let empty = |method: &Method| method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap();

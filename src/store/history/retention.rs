@@ -131,8 +131,9 @@ impl HistoryRetention {
     /// `events` is the length of the event queue.
     ///
     /// A faulty snapshot or log entry cannot trigger these assertions, whatever revisions it
-    /// contains. History is freed only up to the compacted revision and the first revision at which
-    /// a watch may start, and both only rise.
+    /// contains. Trimming has two separate limits, and both only rise. It frees the versions that
+    /// were replaced at or before `compacted`, because no new read can see them. It frees the
+    /// events before `first_event()`, because no new watch can start there.
     pub(super) fn assert_invariants(&self, events: usize) {
         assert!(self.released_count <= events, "each released event is in the queue");
         assert!(
@@ -146,10 +147,18 @@ impl HistoryRetention {
         );
     }
 
-    /// Returns how far compacted history may be freed: the oldest revision at which keys must stay
-    /// readable, and the first revision whose events must be kept. `first_watched` is the first
-    /// revision that watchers need. Running snapshots and backups lower neither limit, because they
-    /// get their own references to the versions that they need.
+    /// Returns the two limits of trimming. Each is a minimum over everything that still needs
+    /// history, because the oldest need decides. `first_watched` is the first revision that
+    /// watchers have yet to read.
+    ///
+    /// 1. The oldest revision at which keys must stay readable: the minimum of `compacted`, each
+    ///    pin's `from`, and the revision before `first_watched`, which has the previous values for
+    ///    watchers.
+    /// 2. The first revision whose events must be kept: the minimum of `first_event()`, each pin's
+    ///    `first_event`, and `first_watched`.
+    ///
+    /// The pins of snapshots and backups lower neither limit, because those readers get their own
+    /// references to the versions that they need.
     pub(super) fn trim_limits(&self, first_watched: Revision) -> (Revision, Revision) {
         let held = self.pins.iter().filter(|(pin, _)| !self.pinned_versions.contains_key(pin));
         let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));

@@ -142,6 +142,8 @@ async fn connect(
     let source = MirrorCluster { id: 0, client: source, prefix: prefix.into() };
 
     let fetch_id = async |cluster: &MirrorCluster| {
+        // `probe` is a minimal read at a revision, and 0 means the latest one. Only the cluster id
+        // in the response's header is needed.
         Ok::<_, Error>(cluster.probe(0).await?.header.unwrap_or_default().cluster_id)
     };
     let (source_id, target_id) = tokio::join!(fetch_id(&source), fetch_id(&target));

@@ -235,7 +235,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let method = options.method;
         let source = self.remote.source(&head.headers);
         let call = self.new_call(options, source);
-        let properties = method.row();
+        let properties = method.properties();
         if !self
             .memory
             .try_reserve_call(self.open_call_count(), properties.mode == MethodMode::Renew)

@@ -28,7 +28,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
         let mut has_begun = false;
         if let CallOutput::End(Ok(Some(response))) | CallOutput::Last(response) = &output
             && matches!(call.options.codec, BodyCodec::Grpc { .. })
-            && call.options.method.row().shape == CallShape::Unary
+            && call.options.method.properties().shape == CallShape::Unary
         {
             if responder.begin(grpc::head(), BodyPresence::Follows).is_err() {
                 return self.end(&call, CallEnd::Cancelled);
@@ -37,7 +37,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
 
             let bytes = PREFIX_BYTES + response.len_bytes();
             if bytes <= self.writable_bytes && responder.has_window_for(bytes) {
-                let trailers = grpc::success(call.options.method.row().api);
+                let trailers = grpc::success(call.options.method.properties().api);
                 let sent = responder.end(self.encode_whole(response, bytes), Some(trailers));
                 return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Succeeded));
             }

@@ -73,7 +73,7 @@ impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
             && self
                 .sending
                 .values()
-                .all(|sending| sending.call.options.method.row().shape == CallShape::Watch)
+                .all(|sending| sending.call.options.method.properties().shape == CallShape::Watch)
     }
 
     /// Ends the wait of all partly received requests that wait for memory. Call it when their

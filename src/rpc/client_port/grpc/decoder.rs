@@ -48,7 +48,7 @@ impl GrpcDecoder {
         self.next_prefix = self.assembler.peek_prefix()?;
         let buffered = self.assembler.buffered_bytes();
         let needed = self.framed_bytes();
-        let is_single_request = self.method.row().shape != CallShape::Duplex;
+        let is_single_request = self.method.properties().shape != CallShape::Duplex;
         let max_bytes = self.limits.message_bytes();
 
         let error = match self.next_prefix {
@@ -128,6 +128,6 @@ impl GrpcDecoder {
     /// Returns true if the call renews leases. Renewals are small and must not wait behind large
     /// requests, so a compressed one is not assumed to expand to the maximum size.
     fn is_renewal(&self) -> bool {
-        self.method.row().mode == MethodMode::Renew
+        self.method.properties().mode == MethodMode::Renew
     }
 }

@@ -127,16 +127,17 @@ enum WindowMode {
 /// and its later load may be small enough to wait.
 #[derive(Default)]
 pub(super) struct StallDetector {
-    /// Nonzero after requests that waited for memory have blocked a proxy. While it is, large
-    /// requests are accepted or rejected at once instead of waiting. Each periodic check of the
-    /// connection decrements it, and concurrent large requests set it again.
+    /// Nonzero after a stall: the peer of this connection is an HTTP/2 proxy, and its buffer was
+    /// full of requests that wait for memory, so it forwarded no others. While nonzero, large
+    /// requests are admitted or rejected at once instead of waiting. Each tick decrements it, and
+    /// concurrent large requests set it again.
     stalled_ticks_left: u8,
-    /// The state of the ping that tests whether a proxy is blocked. `None` unless some large
-    /// requests wait for memory while others hold memory and are incomplete, since only then can
-    /// the former block the latter.
+    /// The state of the ping that tests for a stall. `None` unless some large requests wait for
+    /// memory while others hold memory and are incomplete, since only then can the former block the
+    /// latter.
     probe: Option<StallProbe>,
     /// The number of consecutive acknowledged pings during which no bytes of any large request
-    /// arrived. At `STALL_PINGS`, the other end is taken to be a proxy that is alive but blocked.
+    /// arrived. At `STALL_PINGS`, the detector concludes that the connection has stalled.
     quiet_ping_count: u8,
     /// The byte counts of the connection's incomplete requests at the previous `update`. Comparing
     /// them with the current ones shows whether any bytes have arrived.

@@ -77,7 +77,7 @@ impl JsonDecoder {
         has_ended: bool,
         work_bytes: &mut usize,
     ) -> Result<bool, Error> {
-        let is_single_request = self.method.row().shape != CallShape::Duplex;
+        let is_single_request = self.method.properties().shape != CallShape::Duplex;
         let json_bytes = match self.content_length {
             Some(body_bytes) if is_single_request => body_bytes,
             _ => self.buffer.len(),
@@ -128,7 +128,7 @@ impl JsonDecoder {
     pub(in crate::rpc::client_port) fn missing_bytes(&self) -> usize {
         // The size of a message within a stream is unknown, and a complete message has no missing
         // bytes.
-        if self.method.row().shape == CallShape::Duplex || self.message.is_some() {
+        if self.method.properties().shape == CallShape::Duplex || self.message.is_some() {
             return 0;
         }
         self.needed_bytes(0).saturating_sub(self.buffer.len())

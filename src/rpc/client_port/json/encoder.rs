@@ -269,7 +269,7 @@ mod tests {
         let mut prng = Prng::new(1);
         let options = SerializeOptions::new().use_proto_field_name(true);
         let has_json = |method: &&Method| {
-            method.row().api == ApiFamily::Etcd || !method.http_paths().is_empty()
+            method.properties().api == ApiFamily::Etcd || !method.http_paths().is_empty()
         };
         for method in Method::VARIANTS.iter().filter(has_json) {
             let descriptor = describe(*method).output();

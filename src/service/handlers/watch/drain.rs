@@ -79,9 +79,9 @@ impl WatchStream {
             return true;
         }
 
-        // Wait until all events from before the stream began to end are matched against the
-        // watchers, so that the final progress responses name a recent revision. A stream without
-        // watches must not wait, because events are matched only while there are watchers.
+        // Wait until the scan has reached `revision`, at which the drain began, so that the final
+        // progress responses name a recent revision. A stream without watches must not wait,
+        // because the scan advances only while there are watchers.
         if cx.watchers.scanned() < revision && !self.slots.is_empty() {
             return false;
         }

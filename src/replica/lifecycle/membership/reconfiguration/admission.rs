@@ -430,7 +430,9 @@ fn promote(view: &MembershipView<'_>, id: NodeId) -> MembershipDecision {
         }
         target.demote(dead);
         format!("{name} has caught up and replaces {}, which is dead", view.name(dead))
-    } else if let Some(voter) = view.failing_voter(id).or_else(|| view.indispensable_voter()) {
+    } else if let Some(voter) =
+        view.failing_voter(id).or_else(|| view.lagging_voter_blocking_promotion())
+    {
         return Err(MembershipRejection::VoterLagging(view.name(voter).to_owned()));
     } else {
         format!("{name} has caught up")

@@ -297,10 +297,10 @@ impl MembershipView<'_> {
     /// Returns a lagging voter that must recover before a learner is promoted. A voter lags if it
     /// has not responded recently, or has stored no entry from this leader.
     ///
-    /// The voter is indispensable because the voters that do not lag are too few for a majority of
-    /// the enlarged cluster. Every commit would then depend on the newly promoted server. Returns
-    /// `None` if they are enough, or if no voter lags.
-    pub(super) fn indispensable_voter(&self) -> Option<NodeId> {
+    /// The voter blocks the promotion because the voters that do not lag are too few for a majority
+    /// of the enlarged cluster. Every commit would then depend on the newly promoted server.
+    /// Returns `None` if they are enough, or if no voter lags.
+    pub(super) fn lagging_voter_blocking_promotion(&self) -> Option<NodeId> {
         let voters = &self.configuration.voters;
         let (keeping_up, behind): (Vec<NodeId>, Vec<_>) =
             voters.iter().partition(|voter| self.keeps_up(**voter));
