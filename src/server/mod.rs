@@ -154,14 +154,7 @@ pub fn run(
         metrics,
         call_log: call_log::CallLog::new(&settings),
         listeners: listeners.clients,
-        port: PortConfig {
-            tls: tls.clients.clone(),
-            allowed_hosts: settings.browser_hosts(),
-            has_console: settings.console,
-            jwt,
-            totals: SharedUsageCounters::default(),
-            startup_gate: StartupGate::holding(),
-        },
+        port: port_config(&settings, &tls, jwt),
         tls,
         limits,
         may_heal: settings.member.heal_timeout_ms > 0,
@@ -192,8 +185,24 @@ fn find_own_host(
     }
 }
 
+/// Returns the configuration that all client listeners share.
+fn port_config(
+    settings: &ServerSettings,
+    tls: &tls::TlsContexts,
+    jwt: Option<Arc<JwtKeys>>,
+) -> PortConfig {
+    PortConfig {
+        tls: tls.clients.clone(),
+        allowed_hosts: settings.browser_hosts(),
+        has_console: settings.console,
+        jwt,
+        totals: SharedUsageCounters::default(),
+        startup_gate: StartupGate::holding(),
+    }
+}
+
 /// Loads the JWT keys, if `auth-token` configures any.
-fn load_jwt(settings: &ServerSettings) -> Result<Option<Arc<crate::service::JwtKeys>>, String> {
+fn load_jwt(settings: &ServerSettings) -> Result<Option<Arc<JwtKeys>>, String> {
     let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
     Ok(jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new))
 }

@@ -266,7 +266,7 @@ pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
     format!("{key}: {quoted}\n")
 }
 
-/// Returns the `\uXXXX` escape with which a double-quoted YAML string can contain `mark`, one of
+/// Returns the `\u` escape with which a double-quoted YAML string can contain `mark`, one of
 /// the Unicode line breaks in [`UNUSUAL_BREAKS`]. Unlike the raw character, the escape means the
 /// same in YAML 1.1 and 1.2.
 fn escape(mark: char) -> String {
