@@ -77,7 +77,7 @@ pub use {
 
 use crate::replica::lifecycle::startup::{self, AfterRemoval, MemberDir, StartError, StartRemedy};
 use crate::rpc::client_port::{PortConfig, SharedUsageCounters, StartupGate};
-use crate::service::{ClientLimits, TxnLimits};
+use crate::service::{ClientLimits, JwtKeys, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::NodeId;
 use data_dir::{DataDirLock, DetectedCorruption, NotStarted, StdFiles};
