@@ -31,7 +31,7 @@ use crate::reason::ErrorReason;
 /// The reason why a call failed, and whether the data may have changed.
 ///
 /// A later release may add variants to this type and to [`WatchError`](crate::WatchError), and
-/// fields to response types such as [`Status`](crate::Status) and [`SimServer`](crate::SimServer).
+/// fields to response types such as [`Status`](crate::Status) and [`Server`](crate::Server).
 /// So these types are `#[non_exhaustive]`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

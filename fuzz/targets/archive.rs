@@ -54,14 +54,14 @@ impl Step<'_> {
                 };
                 let mut segment = segment_of(event, u64::from(second) * 1000 + 100);
                 if let Some(end) = end {
-                    segment = ArchiveSegment::new(segment.head, &SegmentContent::default());
-                    segment.head.extent.end = position(end);
+                    segment = ArchiveSegment::new(segment.header, &SegmentContent::default());
+                    segment.header.extent.end = position(end);
                 }
-                let extent = &mut segment.head.extent;
+                let extent = &mut segment.header.extent;
                 extent.start = position(start);
                 extent.since = since.into();
                 extent.epoch = epoch.into();
-                segment.head.steady_ms *= u64::from(!is_old);
+                segment.header.steady_ms *= u64::from(!is_old);
                 let name = format!("log/{:016}.{:010}", start.0, start.1);
                 return Some((name.replace(".0000000000", ""), segment.encode()));
             }

@@ -25,7 +25,7 @@ fn object(mut rest: Bytes) {
     while let Ok(segment) = ArchiveSegment::take(&mut rest) {
         assert_eq!(ArchiveSegment::take(&mut segment.encode()).as_ref(), Ok(&segment));
         if let Ok(content) = segment.content() {
-            assert_eq!(ArchiveSegment::new(segment.head, &content).content(), Ok(content));
+            assert_eq!(ArchiveSegment::new(segment.header, &content).content(), Ok(content));
         }
     }
 }

@@ -45,7 +45,7 @@ fuzz_target!(|corruptions: Vec<Corruption<'_>>| {
                 let Some(file) = named(file) else { continue };
                 disk.corrupt(file, |contents| contents.truncate(len_bytes.into()));
             }
-            Corruption::Lost { file } => drop(named(file).map(|file| disk.lose(file))),
+            Corruption::Lost { file } => drop(named(file).map(|file| disk.delete_durably(file))),
         }
     }
     if let Ok(found) = salvage(&disk, SalvageExtent::All) {

@@ -1,7 +1,7 @@
 //! Serves gRPC reflection: lists the services and returns the files that define them.
 //!
 //! The messages of v1 and v1alpha are the same on the wire, so one implementation serves both.
-//! `build.rs` embeds the descriptors of all files.
+//! The descriptors of all files are embedded from `proto/generated`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::LazyLock;
