@@ -12,7 +12,7 @@ use std::sync::Arc;
 use arbitrary::Arbitrary;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use memory::{Memory, segment_of};
+use memory::{MemoryBucket, segment_of};
 use mokv::backup::archive::{
     ArchiveBucket, ArchivePosition, ArchiveSegment, ArchiveSegmentHeader, ArchiveTimeline,
     ArchivedRevision, EncodedEvents, KeyValue, PruneInitiator, PruneOptions, RestorePoint,
@@ -24,7 +24,7 @@ enum Step<'a> {
     Base([u8; 5], &'a [u8]),
     /// A log segment with one revision, or an empty one that reaches to `end`. It need not be
     /// consistent with the other objects.
-    ArchiveSegment {
+    Segment {
         start: (u8, u8),
         end: Option<(u8, u8)>,
         since: u8,
@@ -41,12 +41,14 @@ impl Step<'_> {
     fn into_object(self) -> Option<(String, Bytes)> {
         let (name, bytes) = match self {
             Step::Base([revision, second, epoch, compacted, uptime], bytes) => (
-                format!("base/{revision:016}-{second}000-0-{era}-{compacted}-{steady}000.gz"),
+                format!("base/{revision:016}-{second}000-0-{epoch}-{compacted}-{uptime}000.gz"),
                 bytes,
             ),
             Step::Segment { start, end, since, epoch, second, is_old } => {
-                let position =
-                    |it: (u8, u8)| ArchivePosition { revision: it.0.into(), idle: it.1.into() };
+                let position = |it: (u8, u8)| ArchivePosition {
+                    revision: it.0.into(),
+                    idle_count: it.1.into(),
+                };
                 let event = KeyValue {
                     key: "k".into(),
                     mod_revision: start.0.max(1).into(),
@@ -59,16 +61,16 @@ impl Step<'_> {
                 }
                 let extent = &mut segment.header.extent;
                 extent.start = position(start);
-                extent.since = since.into();
+                extent.hole_end = since.into();
                 extent.epoch = epoch.into();
-                segment.header.steady_ms *= u64::from(!is_old);
+                segment.header.uptime_ms *= u64::from(!is_old);
                 let name = format!("log/{:016}.{:010}", start.0, start.1);
                 return Some((name.replace(".0000000000", ""), segment.encode()));
             }
             Step::Pack([a, b, c, d, since, epoch, from, to, current, level], bytes) => {
                 let ends = format!("{a:016}.{b:010}-{c:016}.{d:010}");
                 (
-                    format!("log/{ends}-{since}-{era}-{from}000-{to}000-{current}-{level}.pack"),
+                    format!("log/{ends}-{since}-{epoch}-{from}000-{to}000-{current}-{level}.pack"),
                     bytes,
                 )
             }
@@ -81,7 +83,7 @@ impl Step<'_> {
 
 fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
     let (steps, is_time, number) = input;
-    let memory = Arc::new(Memory::default());
+    let memory = Arc::new(MemoryBucket::default());
     let bucket: Arc<dyn ArchiveBucket> = memory.clone();
     let timeline = ArchiveTimeline::new(&bucket, 1);
     for step in steps.into_iter().take(200) {
@@ -109,7 +111,7 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
         let mut next = catalog.bases[0].revision + 1;
         for part in catalog.changes(next, point.revision) {
             let Ok(part) = part else { return };
-            assert_eq!(part.first, next);
+            assert_eq!(part.first_revision, next);
             next += part.changes.len() as u64;
         }
         assert!(next > point.revision);
@@ -117,7 +119,7 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
     let _ = prune(
         &bucket,
         PruneOptions {
-            by: PruneInitiator::Operator(None),
+            initiator: PruneInitiator::Operator(None),
             retention_ms: Some(number),
             is_dry_run: false,
         },

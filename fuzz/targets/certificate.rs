@@ -6,11 +6,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use mokv::server::certificates::Authority;
+use mokv::server::certificates::CertificateAuthority;
 use mokv::server::server_verifier;
 use rustls::pki_types::UnixTime;
 
-static TRUSTED: LazyLock<String> = LazyLock::new(|| Authority::new("n0").unwrap().pem());
+static TRUSTED: LazyLock<String> = LazyLock::new(|| CertificateAuthority::new("n0").unwrap().pem());
 
 fuzz_target!(|der: &[u8]| {
     let verifier = server_verifier(TRUSTED.as_bytes()).unwrap();

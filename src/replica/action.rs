@@ -107,9 +107,9 @@ pub enum ReplicaAction {
         /// The id of the cluster.
         cluster: ClusterId,
     },
-    /// [Record](super::lifecycle::startup::end) this shutdown reason in the data directory, and end
-    /// the process. A removed server first responds to its pending requests; any other stops at
-    /// once.
+    /// [Record](super::lifecycle::startup::record_shutdown) this shutdown reason in the data
+    /// directory, and end the process. A removed server first responds to its pending requests; any
+    /// other stops at once.
     Shutdown(ShutdownReason),
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
@@ -139,8 +139,8 @@ pub enum ReplicaAction {
     /// [`RejoinPlan`]. The server has caught up with the same cluster again, so that data is no
     /// longer needed.
     Rejoined(Vec<String>),
-    /// Call [`guard`](super::lifecycle::startup::guard) before any later action. It writes a file
-    /// that keeps etcd from starting in this data directory.
+    /// Call [`write_etcd_guard`](super::lifecycle::startup::write_etcd_guard) before any later
+    /// action. It writes a file that keeps etcd from starting in this data directory.
     WriteEtcdGuard,
     /// End the process at once. This server cannot replace its corrupt data, because the disk has
     /// no space for a new copy beside the corrupt files that were moved aside.
