@@ -30,9 +30,9 @@ fuzz_target!(|input: Vec<(Received, u16)>| {
     let mut gossip = Gossip::new(Config::lan(identity, 1), now_ms);
     for (received, pause_ms) in input {
         match received {
-            Received::Packet(bytes) => drop(gossip.packet("two:8401", &bytes, now_ms)),
-            Received::Request(bytes) => drop(gossip.push_pull_request(&bytes, now_ms)),
-            Received::Reply(bytes) => drop(gossip.push_pull_reply(&bytes, now_ms)),
+            Received::Packet(bytes) => drop(gossip.handle_packet("two:8401", &bytes, now_ms)),
+            Received::Request(bytes) => drop(gossip.handle_push_pull_request(&bytes, now_ms)),
+            Received::Reply(bytes) => drop(gossip.handle_push_pull_reply(&bytes, now_ms)),
         }
         now_ms += u64::from(pause_ms);
         gossip.tick(now_ms);

@@ -39,7 +39,7 @@ struct Ignored;
 
 impl PeerEvents for Ignored {
     fn message(&self, _from: NodeId, _body: Bytes) {}
-    fn receiving(&self, _from: NodeId, _since: std::time::Duration) {}
+    fn message_arriving(&self, _from: NodeId, _since: std::time::Duration) {}
     fn dial_refused(&self, _peer: NodeId) {}
     fn foreign_dial(&self, dial: ForeignDial) -> Option<PredecessorLog> {
         let cluster = dial.cluster.0;
@@ -49,7 +49,7 @@ impl PeerEvents for Ignored {
     fn link_up(&self, _peer: NodeId) {}
     fn link_down(&self, _peer: NodeId) {}
     fn peer_linked(&self, _peer: NodeId, _format: StoreFormat) {}
-    fn named_by(&self, _cluster: ClusterId) {}
+    fn dialed_by_member(&self, _cluster: ClusterId) {}
     fn packet(&self, _from: &str, _bytes: &[u8]) {}
     fn push_pull_request(&self, _from: &str, body: Bytes) -> Option<Bytes> {
         Some(body)
