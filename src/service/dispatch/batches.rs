@@ -76,12 +76,13 @@ impl ClientService {
         // The authentication of the caller can request a read index too, if this member's users and
         // roles may be out of date. The gets wait as a batch only if the caller is already
         // authenticated, which sets `checked_version`.
-        let is_caller_checked = self.calls.expect_mut(id).state.caller.checked_version.is_some();
         match checked {
             Ok(readable) if !self.needs_records(&batch, now_ms) => {
                 self.dispatch_gets(batch, &readable, now_ms);
             }
-            Err(Suspend::WaitForReadIndex) if is_caller_checked => {
+            Err(Suspend::WaitForReadIndex)
+                if self.calls.expect_mut(id).state.caller.checked_version.is_some() =>
+            {
                 self.batches.unsplit.insert(id, batch);
                 return self.suspend(id, Suspend::WaitForReadIndex, now_ms);
             }
