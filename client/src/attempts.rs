@@ -37,7 +37,7 @@ pub(crate) struct FirstAttempt {
     pub(crate) failure: Option<AttemptFailure>,
 }
 
-/// Who chose the address of an attempt. That determines whether the server's cluster id is checked.
+/// The origin of an attempt's address, which decides whether the server's cluster id is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AddressSource {
     /// The caller named the address, so the server may belong to any cluster.

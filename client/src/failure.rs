@@ -44,7 +44,7 @@ pub enum Error {
     /// The request is invalid. Nothing was changed, and a retry does not help.
     #[error("{message}")]
     Invalid {
-        /// What is wrong with the request.
+        /// The reason why the request is invalid.
         message: String,
     },
     /// No member could serve the call in time. Nothing was changed.
@@ -199,7 +199,7 @@ pub(crate) enum MissingResource<'a> {
     Member(&'a str),
 }
 
-/// Whether a call reads or writes. That determines which member gets the call, and when it is
+/// The kind of a call: a read or a write. It decides which member gets the call, and when it is
 /// retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
@@ -209,7 +209,7 @@ pub(crate) enum CallKind {
     IdempotentWrite,
 }
 
-/// Whether a failed attempt may have changed the data.
+/// The effect of a failed attempt: it has changed no data, or it may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AttemptOutcome {
     /// The attempt certainly had no effect.

@@ -26,7 +26,7 @@ use crate::proto::api::{
 };
 use crate::proto::rpc;
 
-/// How a fake member responds to one call.
+/// The scripted response of a fake member to one call.
 #[derive(Clone, Debug)]
 pub(crate) enum ScriptedReply {
     /// Serves the call.

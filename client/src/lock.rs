@@ -100,7 +100,7 @@ impl Client {
     /// lock.
     pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
         // The key is created only if the queue is empty. If a failing caller joined the queue even
-        // briefly, its key could make other callers fail while nobody holds the lock.
+        // briefly, its key could make other callers fail while the lock is free.
         let is_empty = Compare::absent(queue_of(name));
         let (candidate, revoke_guard) = self.join(name, Bytes::new(), ttl, Some(is_empty)).await?;
 

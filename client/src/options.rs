@@ -30,7 +30,7 @@ pub struct Options {
     pub keepalive_interval: Duration,
     /// The time to wait for the response to a keepalive PING, before the connection is closed.
     pub keepalive_timeout: Duration,
-    /// Whether the client discovers the members of the cluster, and sends each call to the most
+    /// If `true`, the client discovers the members of the cluster, and sends each call to the most
     /// suitable one. If `false`, it calls only the given endpoints, for example to check that they
     /// are serving.
     pub discover: bool,

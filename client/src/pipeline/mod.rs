@@ -65,8 +65,8 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// The interval at which a pipeline checks for responses. After a whole interval without any, it is
 /// idle or its member hangs, so it stops accepting calls.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the client opens no new pipeline on a connection, after a pipeline has broken or the
-/// server has rejected the first one.
+/// The delay before the client opens a new pipeline on a connection, after a pipeline has broken or
+/// the server has rejected the first one.
 const FAILURE_PAUSE: Duration = Duration::from_mins(1);
 
 type PipelinedResult = Result<Response, Status>;
