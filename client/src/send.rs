@@ -198,6 +198,6 @@ fn names_single_keys(request: &pb::TxnRequest) -> bool {
         Some(request_op::Request::RequestRange(range)) => reads_one_key(range),
         Some(request_op::Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
         Some(request_op::Request::RequestTxn(txn)) => names_single_keys(txn),
-        Some(request_op::Request::RequestPut(_)) | None => true,
+        _ => true,
     })
 }

@@ -115,7 +115,7 @@ impl BackupReplay {
             }
 
             let ttl_s = logged_ttl_s.clamp(min_ttl_s, max_ttl_s);
-            leases.insert(key.lease, Lease { id: key.lease, ttl_s, left_ms: None });
+            leases.insert(key.lease, Lease::new(key.lease, ttl_s));
             if !is_in_base {
                 count += 1;
             }

@@ -186,10 +186,7 @@ fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
     let expected = store_of(source(BackupFormat::Mokv, None, &items[..2])).state_hash();
     for kind in [BackupFormat::Mokv, BackupFormat::Etcd] {
         let store = store_of(at_3(source(kind, None, &items)).expect("it is kept"));
-        assert_eq!(
-            (store.revision().0, store.state_hash(), store.leases().len()),
-            (3, expected, 2)
-        );
+        assert_eq!((store.revision().0, store.state_hash(), store.lease_count()), (3, expected, 2));
         let target = RestoreTarget { bump: bump(1), ..RestoreTarget::unlimited(kind) };
         let mut bumped =
             bytes_of(source(kind, None, &items).restore(&target, quiet).unwrap().1, kind);

@@ -60,12 +60,10 @@ impl ViewPage {
     /// regardless of where their pages end, so comparing the sums detects divergence.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
-        let numbers =
-            |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
-        let leases = self.leases.iter().map(|lease| StateHash::of(&numbers(lease)));
+        let leases = self.leases.iter().map(|lease| StateHash::of(lease.hashed_numbers(0)));
         let parts = self.auth.iter().map(|part| checksum_of(&**part));
         let parts = parts.chain(self.claims.iter().map(checksum_of));
-        let parts = parts.map(|checksum| StateHash::of(&[checksum.into()]));
+        let parts = parts.map(|checksum| StateHash::of([checksum.into()]));
         let parts = parts.chain(self.section.iter().map(StateHash::of_section));
         self.versions.iter().map(Version::state_hash).chain(leases).chain(parts).sum()
     }
@@ -76,8 +74,8 @@ impl StateHash {
     /// may differ between members, so it hashes to zero.
     pub(super) fn of_section(part: &SnapshotSection) -> StateHash {
         match part {
-            SnapshotSection::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),
-            SnapshotSection::Owners(part) => StateHash::of(&[checksum_of(part).into()]),
+            SnapshotSection::Quotas(part) => StateHash::of([checksum_of(part).into()]),
+            SnapshotSection::Owners(part) => StateHash::of([checksum_of(part).into()]),
             SnapshotSection::Deletes(_) => StateHash::default(),
         }
     }

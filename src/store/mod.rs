@@ -39,6 +39,7 @@
 //! tables (`write.rs`).
 
 mod auth;
+mod error;
 mod history;
 mod index;
 mod integrity;
@@ -59,19 +60,18 @@ mod write;
 
 use std::cell::{Cell, OnceCell, RefCell};
 
-use strum::IntoStaticStr;
-use thiserror::Error;
-
 pub use auth::{
     AuthError, AuthStore, DeniedAccess, KeyAccess, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES,
-    ROOT, ReadableKeys, UserPermissions, check_change, check_role_size,
+    ROOT, ReadableKeys, UsedLease, UserPermissions, check_change, check_role_size,
 };
+pub use error::StoreError;
 pub use history::delete_summary::SUMMARY_RANGES;
 pub use history::early_compaction::HistoricalReads;
 pub use index::key_table::{HasKey, KeyTable};
 pub use index::prefetch::{PREFETCH_KEYS, PrefetchedCommands};
+pub use lease::ExpiredLease;
 pub use lease::key_search::LeaseKeySearch;
-pub use lease::{ExpiredLease, LEASE_BYTES};
+pub use lease::table::{KEY_LEASE_BYTES, LEASE_BYTES};
 pub use memory::garbage::StoreGarbage;
 pub use published_changes::PublishedChanges;
 pub use quotas::{MAX_QUOTAS, QuotaUse};
@@ -88,7 +88,7 @@ pub use txn::cost_estimate::{TxnCost, max_copied_bytes};
 pub use txn::planner::MAX_TXN_VISITS;
 pub use txn::read_only_txn::ReadOnlyTxn;
 pub use txn::validate::{TxnDeletes, TxnLimits, check_range, check_txn, deletes_own_put};
-pub use txn::{TxnResponseMode, has_puts, is_read_only};
+pub use txn::{TxnResponseMode, has_extensions, has_puts, is_extended_put, is_read_only};
 pub use version::{KeyValueContent, StateHash, Version, VersionFields, key_memory_bytes, messages};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
@@ -101,13 +101,15 @@ use index::event_index::EventIndex;
 use index::index_builder::IndexBuilder;
 use index::key_table::KeyHash;
 use index::sorted_index::SortedIndex;
-use lease::LeaseTable;
+use lease::LeaseSweep;
+use lease::table::LeaseTable;
 pub use memory::INDEX_BYTES;
 use memory::LiveSizes;
 use quotas::NewQuota;
 use read::page_count_cache::PageCountCache;
 use txn::RunningTxn;
 use work_meter::WorkMeter;
+use write::PutOptions;
 
 /// The replicated state of a cluster: the keys with their history, the leases, the users and the
 /// quotas.
@@ -145,6 +147,8 @@ pub struct Store {
     /// from a compacted revision if none of its keys was deleted since.
     delete_summary: DeleteSummary,
     leases: LeaseTable,
+    /// The id of the last lease that the running transaction has created for a put with a TTL.
+    last_created_lease: Option<i64>,
     auth: AuthStore,
     /// The revision of the last put. It shows without a scan that all later revisions have only
     /// deletes.
@@ -186,9 +190,10 @@ pub struct StoreCounters {
 enum PausedCommand {
     /// A transaction.
     Txn(Box<RunningTxn>),
-    /// The removal of revoked or expired leases with their keys. `revoked_at` is the store's
-    /// revision before a revoke, and `None` for a tick of the lease clock.
-    LeaseSweep { revoked_at: Option<Revision> },
+    /// The removal of revoked or expired leases with their keys.
+    LeaseSweep(LeaseSweep),
+    /// A compaction of `revision` that is dropping the leases of deleted keys, and its result.
+    Compaction { revision: Revision, result: Result<CommandEffect, StoreError> },
     /// A new quota, whose current usage is being summed up.
     Quota(Box<NewQuota>),
 }
@@ -217,68 +222,6 @@ pub enum CommandEffect {
     Granted(i64),
 }
 
-/// The reason why the store rejects a request. The messages match etcd's, because clients compare
-/// them.
-#[derive(
-    Clone, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumCount, strum::EnumMessage,
-)]
-#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
-pub enum StoreError {
-    /// A key is empty.
-    #[error("etcdserver: key is not provided")]
-    EmptyKey,
-    /// A key is too long.
-    #[error("etcdserver: key of {0} bytes is too long, 4096 are allowed")]
-    LongKey(usize),
-    /// A put with `ignore_value` or `ignore_lease` names a missing key, or an operation is empty.
-    #[error("etcdserver: key not found")]
-    KeyNotFound,
-    /// A put with `ignore_value` has a value.
-    #[error("etcdserver: value is provided")]
-    ValueProvided,
-    /// A put with `ignore_lease` has a lease.
-    #[error("etcdserver: lease is provided")]
-    LeaseProvided,
-    /// A transaction has more operations than `max-txn-ops`. Split it.
-    #[error("etcdserver: too many operations in txn request")]
-    TooManyOperations,
-    /// A transaction visits too many keys. Split it.
-    #[error("etcdserver: a transaction may read about {MAX_TXN_VISITS} keys or 32 MiB; split it")]
-    LargeTxn,
-    /// A transaction writes a key twice.
-    #[error("etcdserver: duplicate key given in txn request")]
-    DuplicateKey,
-    /// The sort order or target is unknown.
-    #[error("etcdserver: invalid sort option")]
-    InvalidSort,
-    /// The lease has expired or was revoked. Grant a new one.
-    #[error("etcdserver: requested lease not found")]
-    LeaseNotFound,
-    /// A lease has this id already. Choose another, or 0 to let the server choose.
-    #[error("etcdserver: lease already exists")]
-    LeaseExists,
-    /// The revision is not kept any more.
-    #[error("etcdserver: mvcc: required revision has been compacted")]
-    Compacted,
-    /// The revision does not exist yet.
-    #[error("etcdserver: mvcc: required revision is a future revision")]
-    FutureRevision,
-    /// The response would be too large. Set a limit, or read a smaller range.
-    #[error("etcdserver: response is too large; set a limit or read a smaller range")]
-    LargeResponse,
-    /// The store has as many quotas as it may have. Delete some.
-    #[error(
-        "a store has at most {MAX_QUOTAS} quotas, whose prefixes take at most 2 MiB; delete some"
-    )]
-    TooManyQuotas,
-    /// A write would take this prefix beyond its quota.
-    #[error("prefix quota exceeded")]
-    PrefixQuotaExceeded(Box<QuotaUse>),
-    /// Access control refuses the request.
-    #[error(transparent)]
-    Auth(#[from] AuthError),
-}
-
 impl Store {
     /// Creates an empty store.
     ///
@@ -299,6 +242,7 @@ impl Store {
             retention: HistoryRetention::new(trim_steps),
             delete_summary: DeleteSummary::new(SUMMARY_RANGES, Revision(0)),
             leases: LeaseTable::default(),
+            last_created_lease: None,
             auth: AuthStore::default(),
             last_put: Revision(0),
             paused: None,
@@ -382,8 +326,13 @@ impl Store {
             // A compaction without a user is the leader's automatic one, after which the store
             // still remembers roughly which keys were deleted, so that watches can resume. A
             // client's compaction erases those key names too, because they may be secret.
-            Command::Compact(revision) if user.is_none() => self.compact(revision),
-            Command::Compact(revision) => self.compact_on_request(revision),
+            Command::Compact(revision) => {
+                let result = match user {
+                    None => self.compact(revision),
+                    Some(_) => self.compact_on_request(revision),
+                };
+                return self.drop_orphans(revision, result, pause_at);
+            }
             Command::Set { .. } | Command::SetAsUser { .. } => {
                 unreachable!("a put has returned above")
             }
@@ -436,7 +385,10 @@ impl Store {
     pub fn resume(&mut self, pause_at: u64) -> Option<ApplyOutcome> {
         match self.paused.take().expect("a command is paused") {
             PausedCommand::Txn(txn) => self.continue_txn(*txn, pause_at),
-            PausedCommand::LeaseSweep { revoked_at } => self.sweep_leases(revoked_at, pause_at),
+            PausedCommand::LeaseSweep(sweep) => self.sweep_leases(sweep, pause_at),
+            PausedCommand::Compaction { revision, result } => {
+                self.drop_orphans(revision, result, pause_at)
+            }
             PausedCommand::Quota(new) => self.continue_new_quota(new, pause_at),
         }
     }
@@ -468,6 +420,9 @@ impl Store {
     ) -> Result<RunningTxn, StoreError> {
         // Validate again: a faulty peer may have logged the transaction without checking it.
         self.work.charge(1 + check_txn(&request, TxnLimits::for_format(self.format))?);
+        if self.format < StoreFormat::EXTENDED_TXNS && has_extensions(&request) {
+            return Err(StoreError::KeyNotFound);
+        }
         if self.format < StoreFormat::PUT_THEN_DELETE && deletes_own_put(&request) {
             return Err(StoreError::DuplicateKey);
         }
@@ -493,6 +448,7 @@ impl Store {
             self.counts.txns += 1;
         }
 
+        self.last_created_lease = None;
         Ok(RunningTxn::new(request, mode, self))
     }
 
@@ -529,7 +485,7 @@ impl Store {
         }
 
         let next = self.next_revision();
-        self.put(hash, key, value, 0, next);
+        self.put(hash, key, value, PutOptions::default(), next);
         self.revision = next;
         self.finish(Ok(CommandEffect::Changed))
     }

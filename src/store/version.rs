@@ -56,7 +56,8 @@ pub struct VersionFields<'a> {
     /// The revision of the write that created the key (etcd's `create_revision`). It is 0 for a
     /// tombstone.
     pub created: Revision,
-    /// The number of writes since the key was created (etcd's `version`). It is 0 for a tombstone.
+    /// The number of writes since the key was created (etcd's `version`), unless a put has set it.
+    /// It is 0 for a tombstone.
     pub writes: u64,
     /// The lease that the key is attached to, or 0.
     pub lease: i64,
@@ -158,6 +159,12 @@ impl Version {
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.has(DELETED)
+    }
+
+    /// Returns whether this version has created its key. The write count does not tell, because a
+    /// put may set it.
+    pub(super) fn is_creation(&self) -> bool {
+        self.fields().created == self.revision()
     }
 
     /// Returns the key.
@@ -274,8 +281,8 @@ impl Version {
 }
 
 impl StateHash {
-    pub(super) fn of(numbers: &[u64]) -> StateHash {
-        StateHash(numbers.iter().fold(0, |hash, number| mix(hash ^ number)))
+    pub(super) fn of(numbers: impl IntoIterator<Item = u64>) -> StateHash {
+        StateHash(numbers.into_iter().fold(0, |hash, number| mix(hash ^ number)))
     }
 
     /// Returns the hash of the union of two disjoint sets.

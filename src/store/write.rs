@@ -18,6 +18,15 @@ use super::work_meter::VISIT_BYTES;
 use super::{Store, Version, VersionFields};
 use crate::types::{Revision, StoreFormat};
 
+/// The metadata that a put gives its key.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PutOptions {
+    /// The id of the key's lease, or 0.
+    pub(super) lease: i64,
+    /// The write count (etcd's `version`) to set, instead of incrementing it.
+    pub(super) writes: Option<u64>,
+}
+
 impl Store {
     /// Writes a new version of `key` at revision `at`. All puts go through this function, including
     /// those of transactions.
@@ -26,7 +35,7 @@ impl Store {
         hash: KeyHash,
         key: &[u8],
         value: &[u8],
-        lease: i64,
+        options: PutOptions,
         at: Revision,
     ) {
         debug_assert_eq!(at, self.next_revision(), "a put always gets the next revision");
@@ -47,6 +56,8 @@ impl Store {
             }
             _ => (at, 1),
         };
+        let writes = options.writes.unwrap_or(writes);
+        let lease = options.lease;
         let item = VersionFields { key, value: Some(value), revision: at, created, writes, lease };
         let version = Version::new(&item);
 
@@ -81,11 +92,11 @@ impl Store {
         if let Some(changes) = &mut self.changes {
             olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
+        olds.iter().zip(&deletes).for_each(|(old, delete)| self.update_leases(Some(old), delete));
         if let Some(sorted) = self.sorted_index_mut() {
             sorted.delete_all(&olds, deletes);
         }
 
-        olds.iter().for_each(|old| self.leases.detach(old));
         hashes.into_iter().zip(olds).for_each(|(hash, old)| self.move_to_history(hash, old, None));
     }
 
@@ -107,10 +118,7 @@ impl Store {
             changes.push(old.as_ref(), &version);
         }
         self.sizes.add(&version);
-        if let Some(old) = &old {
-            self.leases.detach(old);
-        }
-        self.leases.attach(&version);
+        self.update_leases(old.as_ref(), &version);
         match (old, self.sorted_index_mut()) {
             (Some(old), _) => self.move_to_history(hash, old, Some(version)),
             (None, Some(sorted)) => sorted.insert(version),

@@ -56,6 +56,11 @@ impl StoreFormat {
     pub const QUOTAS: StoreFormat = StoreFormat(5);
     /// Allows a nested transaction to delete a key that an earlier nested transaction has put.
     pub const PUT_THEN_DELETE: StoreFormat = StoreFormat(5);
+    /// Adds the extensions of `mokv.v1.KV.Txn`: adds, numeric comparisons, renewals by key, and
+    /// puts with a TTL or a version.
+    pub const EXTENDED_TXNS: StoreFormat = StoreFormat(6);
+    /// From this store format on, a lease can belong to a key, which snapshots record.
+    pub const KEY_LEASES: StoreFormat = StoreFormat(6);
     /// The oldest format in which a member serves clients. Earlier ones are only replayed from
     /// stored data.
     pub const OLDEST_SERVED: StoreFormat = StoreFormat(3);
@@ -63,8 +68,8 @@ impl StoreFormat {
     /// supports it, so a rollback stays possible. Later formats are only used once the operator
     /// finalizes the upgrade.
     pub const AUTOMATIC: StoreFormat = StoreFormat(5);
-    /// The newest store format that this release can apply. It has the same features as format 5,
-    /// and a cluster uses it only once the operator finalizes the upgrade.
+    /// The newest store format that this release can apply. A cluster uses it only once the
+    /// operator finalizes the upgrade.
     pub const LATEST: StoreFormat = StoreFormat(6);
 }
 

@@ -16,6 +16,7 @@ mod entry;
 mod fencing;
 mod healing;
 mod id;
+mod lease;
 mod member_list;
 mod release;
 mod snapshot_section;
@@ -48,6 +49,7 @@ pub use healing::{
     CorruptionAlarm, HashCheckOutcome, HealDecision, HealReply, HealRequest, StoreHash,
 };
 pub use id::{ClusterId, Index, MAX_BUMPED_REVISION, NodeId, Revision, StoreFormat, Term};
+pub use lease::{Lease, LeaseKind};
 pub use member_list::{
     MAX_URLS, MemberChange, MemberChangeError, MemberChangeKind, MemberEntry, MemberList, PeerInfo,
     PredecessorLog, addresses, are_valid_urls, host_and_port, urls_overlap,
@@ -109,28 +111,6 @@ pub enum LogSpace {
     /// There is enough space for all writes.
     #[default]
     Enough = 3,
-}
-
-/// The state of a lease at one log index, as stored in snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
-    /// The lease id that clients use.
-    pub id: i64,
-    /// The time to live after a grant or a renewal, in seconds.
-    pub ttl_s: u64,
-    /// The lease's remaining time as of the last [`Tick`](LeaseCommand::Tick), the log command that
-    /// records the passage of time. `None` if the lease was granted or renewed after that, so that
-    /// its full time to live remains.
-    pub left_ms: Option<u64>,
-}
-
-impl Lease {
-    /// The minimum time to live, in seconds.
-    pub const MIN_TTL_S: i64 = 2;
-    /// The maximum time to live, in seconds.
-    pub const MAX_TTL_S: i64 = 9_000_000_000;
-    /// The maximum number of leases in a store.
-    pub const MAX_COUNT: usize = 2_000_000;
 }
 
 /// The record in a snapshot that gives the store's format (the version of its rules for applying

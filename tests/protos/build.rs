@@ -1,6 +1,7 @@
 //! Compiles `proto/` without protoc, into the folders `server` and `client` of `OUT_DIR`.
 
 use std::error::Error;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -12,13 +13,14 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 const PROTO_ROOT: &str = "../../proto";
 
 /// The files whose services or messages the server uses. Their imports are compiled as well.
-const SERVER_FILES: [&str; 12] = [
+const SERVER_FILES: [&str; 13] = [
     "etcd/rpc.proto",
     "etcd/auth.proto",
     "etcd/lock.proto",
     "etcd/election.proto",
     "kv.proto",
     "mokv/v1/admin.proto",
+    "mokv/v1/kv.proto",
     "mokv/v1/pipeline.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",
@@ -28,12 +30,13 @@ const SERVER_FILES: [&str; 12] = [
 ];
 
 /// The files whose services or messages the client uses.
-const CLIENT_FILES: [&str; 9] = [
+const CLIENT_FILES: [&str; 10] = [
     "kv.proto",
     "etcd/auth.proto",
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "mokv/v1/admin.proto",
+    "mokv/v1/kv.proto",
     "mokv/v1/pipeline.proto",
     "grpc/health/v1/health.proto",
     "google/rpc/status.proto",
@@ -66,6 +69,14 @@ const NON_EXHAUSTIVE_MESSAGES: [&str; 12] = [
     ".mokv.v1.TopWatch",
 ];
 
+/// The messages of etcd that `mokv/v1/kv.proto` extends. Each pair shares the Rust type of the
+/// extended message, so that one implementation serves the methods of both packages.
+const EXTENDED_MESSAGES: [&str; 6] =
+    ["Compare", "PutRequest", "RequestOp", "ResponseOp", "TxnRequest", "TxnResponse"];
+
+/// The modules that prost generates for the nested types of [`EXTENDED_MESSAGES`].
+const EXTENDED_MODULES: [&str; 3] = ["compare", "request_op", "response_op"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={PROTO_ROOT}");
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
@@ -87,7 +98,9 @@ fn generate_server(dir: &Path) -> Result<(), Box<dyn Error>> {
     let mut config = Config::new();
     config.out_dir(dir).include_file("packages.rs");
     config.skip_debug(SECRET_MESSAGES).bytes(["."]).btree_map(["."]);
+    share_extended_types(&mut config);
     config.compile_fds(with_rust_field_names(descriptors.clone()))?;
+    export_extended_types(dir)?;
 
     // Only the Rust types need the comments of the proto files. The served descriptors omit them.
     for file in &mut descriptors.file {
@@ -107,6 +120,7 @@ fn generate_client(dir: &Path) -> Result<(), Box<dyn Error>> {
         config.message_attribute(name, "#[non_exhaustive]");
     }
     config.enable_type_names().skip_debug(SECRET_MESSAGES);
+    share_extended_types(&mut config);
 
     tonic_prost_build::configure()
         .out_dir(dir)
@@ -114,6 +128,23 @@ fn generate_client(dir: &Path) -> Result<(), Box<dyn Error>> {
         // Only the client's own tests run servers.
         .server_mod_attribute(".", "#[cfg(test)]")
         .compile_fds_with_config(descriptors, config)?;
+    export_extended_types(dir)
+}
+
+/// Makes the generated code refer to the extended messages in place of etcd's.
+fn share_extended_types(config: &mut Config) {
+    for name in EXTENDED_MESSAGES {
+        let rust_type = format!("crate::proto::mokv::v1::{name}");
+        config.extern_path(format!(".etcdserverpb.{name}"), rust_type);
+    }
+}
+
+/// Exports the extended messages from the module of etcd's package too.
+fn export_extended_types(dir: &Path) -> Result<(), Box<dyn Error>> {
+    let mut file = fs::File::options().append(true).open(dir.join("etcdserverpb.rs"))?;
+    for name in EXTENDED_MESSAGES.into_iter().chain(EXTENDED_MODULES) {
+        writeln!(file, "pub use crate::proto::mokv::v1::{name};")?;
+    }
     Ok(())
 }
 

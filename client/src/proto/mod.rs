@@ -19,7 +19,7 @@ pub mod mvccpb {
 
 pub(crate) use {google::rpc, mokv::v1};
 
-mod mokv {
+pub(crate) mod mokv {
     pub(crate) mod v1 {
         include!("generated/mokv.v1.rs");
     }

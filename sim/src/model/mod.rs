@@ -86,7 +86,7 @@ impl StoreModel {
         let is_kept =
             |kv: &KeyValue| store.get(&kv.key).is_some_and(|kept| kept.value() == kv.value);
         store.revision().0.cast_signed() == self.revision
-            && (store.len(), store.leases().len()) == (present.len(), self.leases.len())
+            && (store.len(), store.lease_count()) == (present.len(), self.leases.len())
             && present.iter().all(is_kept)
     }
 

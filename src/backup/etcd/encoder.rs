@@ -108,7 +108,7 @@ impl EtcdEncoder {
     /// Returns an upper bound for the memory that encoding a store takes.
     pub(crate) fn memory_bytes(store: &Store) -> usize {
         size_of::<Version>() * store.max_versions()
-            + RECORD_OVERHEAD_BYTES * store.leases().len()
+            + RECORD_OVERHEAD_BYTES * store.lease_count()
             + 2 * store.auth().memory_bytes()
     }
 

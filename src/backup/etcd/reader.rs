@@ -366,7 +366,7 @@ fn read_leases(
         }
         let ttl_s = ttl_s.clamp(Lease::MIN_TTL_S, Lease::MAX_TTL_S).cast_unsigned();
         let left_ms = (left_s > 0).then(|| left_s.cast_unsigned().min(ttl_s) * 1000);
-        leases.push(Lease { id, ttl_s, left_ms });
+        leases.push(Lease { left_ms, ..Lease::new(id, ttl_s) });
     }
     leases.sort_unstable_by_key(|lease| lease.id);
     Ok(leases)

@@ -570,6 +570,282 @@ pub struct FinishUpgradeResponse {
     pub store_format: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub compare: ::prost::alloc::vec::Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    pub success: ::prost::alloc::vec::Vec<RequestOp>,
+    #[prost(message, repeated, tag = "3")]
+    pub failure: ::prost::alloc::vec::Vec<RequestOp>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    #[prost(bool, tag = "2")]
+    pub succeeded: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub responses: ::prost::alloc::vec::Vec<ResponseOp>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Compare {
+    #[prost(enumeration = "compare::CompareResult", tag = "1")]
+    pub result: i32,
+    /// Ignored if `number` is set.
+    #[prost(enumeration = "compare::CompareTarget", tag = "2")]
+    pub target: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "64")]
+    pub range_end: ::prost::bytes::Bytes,
+    #[prost(oneof = "compare::TargetUnion", tags = "4, 5, 6, 7, 8, 100")]
+    pub target_union: ::core::option::Option<compare::TargetUnion>,
+}
+/// Nested message and enum types in `Compare`.
+pub mod compare {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum CompareResult {
+        Equal = 0,
+        Greater = 1,
+        Less = 2,
+        NotEqual = 3,
+    }
+    impl CompareResult {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Equal => "EQUAL",
+                Self::Greater => "GREATER",
+                Self::Less => "LESS",
+                Self::NotEqual => "NOT_EQUAL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "EQUAL" => Some(Self::Equal),
+                "GREATER" => Some(Self::Greater),
+                "LESS" => Some(Self::Less),
+                "NOT_EQUAL" => Some(Self::NotEqual),
+                _ => None,
+            }
+        }
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum CompareTarget {
+        Version = 0,
+        Create = 1,
+        Mod = 2,
+        Value = 3,
+        Lease = 4,
+    }
+    impl CompareTarget {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Version => "VERSION",
+                Self::Create => "CREATE",
+                Self::Mod => "MOD",
+                Self::Value => "VALUE",
+                Self::Lease => "LEASE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "VERSION" => Some(Self::Version),
+                "CREATE" => Some(Self::Create),
+                "MOD" => Some(Self::Mod),
+                "VALUE" => Some(Self::Value),
+                "LEASE" => Some(Self::Lease),
+                _ => None,
+            }
+        }
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum TargetUnion {
+        #[prost(int64, tag = "4")]
+        Version(i64),
+        #[prost(int64, tag = "5")]
+        CreateRevision(i64),
+        #[prost(int64, tag = "6")]
+        ModRevision(i64),
+        #[prost(bytes, tag = "7")]
+        Value(::prost::bytes::Bytes),
+        #[prost(int64, tag = "8")]
+        Lease(i64),
+        /// Compares the value as a number, which `AddRequest` defines. Any other value fails the transaction.
+        #[prost(sint64, tag = "100")]
+        Number(i64),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RequestOp {
+    #[prost(oneof = "request_op::Request", tags = "1, 2, 3, 4, 100, 101")]
+    pub request: ::core::option::Option<request_op::Request>,
+}
+/// Nested message and enum types in `RequestOp`.
+pub mod request_op {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Request {
+        #[prost(message, tag = "1")]
+        RequestRange(super::super::super::etcdserverpb::RangeRequest),
+        #[prost(message, tag = "2")]
+        RequestPut(super::PutRequest),
+        #[prost(message, tag = "3")]
+        RequestDeleteRange(super::super::super::etcdserverpb::DeleteRangeRequest),
+        #[prost(message, tag = "4")]
+        RequestTxn(super::TxnRequest),
+        #[prost(message, tag = "100")]
+        RequestAdd(super::AddRequest),
+        #[prost(message, tag = "101")]
+        RequestRenew(super::RenewRequest),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResponseOp {
+    #[prost(oneof = "response_op::Response", tags = "1, 2, 3, 4, 100, 101")]
+    pub response: ::core::option::Option<response_op::Response>,
+}
+/// Nested message and enum types in `ResponseOp`.
+pub mod response_op {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Response {
+        #[prost(message, tag = "1")]
+        ResponseRange(super::super::super::etcdserverpb::RangeResponse),
+        #[prost(message, tag = "2")]
+        ResponsePut(super::super::super::etcdserverpb::PutResponse),
+        #[prost(message, tag = "3")]
+        ResponseDeleteRange(super::super::super::etcdserverpb::DeleteRangeResponse),
+        #[prost(message, tag = "4")]
+        ResponseTxn(super::TxnResponse),
+        #[prost(message, tag = "100")]
+        ResponseAdd(super::AddResponse),
+        #[prost(message, tag = "101")]
+        ResponseRenew(super::RenewResponse),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(int64, tag = "3")]
+    pub lease: i64,
+    #[prost(bool, tag = "4")]
+    pub prev_kv: bool,
+    #[prost(bool, tag = "5")]
+    pub ignore_value: bool,
+    #[prost(bool, tag = "6")]
+    pub ignore_lease: bool,
+    /// The key expires after this many seconds, from 1 to 9,000,000,000, unless it is put again or renewed. It gets a
+    /// lease of its own, so `lease` and `ignore_lease` must not be set.
+    #[prost(int64, optional, tag = "100")]
+    pub ttl: ::core::option::Option<i64>,
+    /// The seconds until the key expires if it is not renewed, from 1 to `ttl`. The default is `ttl`. This lets a copy of
+    /// a key expire when the original does.
+    #[prost(int64, optional, tag = "101")]
+    pub remaining_ttl: ::core::option::Option<i64>,
+    /// Sets the key's version, from 1 to 2^62, instead of incrementing it.
+    #[prost(int64, optional, tag = "102")]
+    pub version: ::core::option::Option<i64>,
+}
+/// Adds to a number, which is a value with a signed 64-bit decimal integer and optional white space around it. A missing
+/// key counts as 0. Any other value, or an overflow, fails the whole transaction.
+///
+/// An add counts as a put of its key, and also needs permission to read it. The key keeps its lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(sint64, tag = "2")]
+    pub amount: i64,
+    /// Applies as in `PutRequest`, but only if the add creates the key.
+    #[prost(int64, optional, tag = "3")]
+    pub ttl: ::core::option::Option<i64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The new value of the key.
+    #[prost(sint64, tag = "2")]
+    pub sum: i64,
+}
+/// Restarts the time to live of a key's lease. It takes no revision, and works in a full store. It needs permission to
+/// write all keys of the lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// False if the key does not exist.
+    #[prost(bool, tag = "2")]
+    pub exists: bool,
+    /// The seconds that the key now has left, or 0 if it does not exist or has no lease.
+    #[prost(int64, tag = "3")]
+    pub ttl: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTtlsRequest {
+    /// At most 10,000.
+    #[prost(sfixed64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<i64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LeaseTtlsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// One for each id, in the same order.
+    #[prost(message, repeated, tag = "2")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseTtl>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTtl {
+    /// The time to live after a renewal, in seconds, or 0 if the lease does not exist.
+    #[prost(int64, tag = "1")]
+    pub granted_ttl: i64,
+    /// The remaining time, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+    /// True if a put or an add with a `ttl` has created the lease, and no other key has used it.
+    #[prost(bool, tag = "3")]
+    pub belongs_to_key: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineRequest {
     #[prost(message, repeated, tag = "1")]
     pub calls: ::prost::alloc::vec::Vec<PipelineCall>,
@@ -582,7 +858,7 @@ pub struct PipelineCall {
     /// Counts from the time at which the server begins the call. 0 means no deadline.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    #[prost(oneof = "pipeline_call::Request", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "pipeline_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub request: ::core::option::Option<pipeline_call::Request>,
 }
 /// Nested message and enum types in `PipelineCall`.
@@ -598,11 +874,14 @@ pub mod pipeline_call {
         #[prost(message, tag = "6")]
         Range(super::super::super::etcdserverpb::RangeRequest),
         #[prost(message, tag = "7")]
-        Put(super::super::super::etcdserverpb::PutRequest),
+        Put(crate::proto::mokv::v1::PutRequest),
         #[prost(message, tag = "8")]
         DeleteRange(super::super::super::etcdserverpb::DeleteRangeRequest),
         #[prost(message, tag = "9")]
-        Txn(super::super::super::etcdserverpb::TxnRequest),
+        Txn(crate::proto::mokv::v1::TxnRequest),
+        /// A call of `mokv.v1.KV.Txn`.
+        #[prost(message, tag = "10")]
+        ExtendedTxn(super::TxnRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -620,7 +899,7 @@ pub struct PipelineResponse {
 pub struct PipelineResult {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "pipeline_result::Response", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "pipeline_result::Response", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub response: ::core::option::Option<pipeline_result::Response>,
 }
 /// Nested message and enum types in `PipelineResult`.
@@ -643,7 +922,9 @@ pub mod pipeline_result {
         #[prost(message, tag = "8")]
         DeleteRange(super::super::super::etcdserverpb::DeleteRangeResponse),
         #[prost(message, tag = "9")]
-        Txn(super::super::super::etcdserverpb::TxnResponse),
+        Txn(crate::proto::mokv::v1::TxnResponse),
+        #[prost(message, tag = "10")]
+        ExtendedTxn(super::TxnResponse),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -17,6 +17,12 @@ use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 /// The longest time from the renewal of a lease to the next tick (the log entry that advances lease
 /// time). The new TTL counts from that tick, so a lease may live this much longer than its TTL.
 const RENEWAL_TICK_MS: u64 = 200;
+/// After a put with a short TTL, the next tick is due within this many milliseconds for each second
+/// of that TTL. A key with a TTL of one second then lives 2% longer, instead of 20%.
+const TICK_MS_PER_TTL_S: u64 = 20;
+/// A tick is shortened so that it expires about this many leases at most, because writes wait for
+/// it. The next tick then follows at once.
+const MAX_TICK_LEASES: usize = 8 << 10;
 /// The longest interval between ticks while there are leases. A restart of all members loses the
 /// time since the last tick.
 const CHECKPOINT_MS: u64 = 5_000;
@@ -61,7 +67,8 @@ impl<R> StoreApplier<R> {
         let LeaseClock { logged_ms, elapsed_ms, .. } = self.lease_clock;
         let unlogged_ms = (logged_ms + elapsed_ms).saturating_sub(self.store.lease_time_ms());
         let left_ms = lease.left_ms.map(|left_ms| left_ms.saturating_sub(unlogged_ms));
-        left_ms.unwrap_or(lease.ttl_s.saturating_mul(1000)).saturating_sub(1)
+        let max_ms = lease.ttl_s.saturating_sub(lease.spent_s).saturating_mul(1000);
+        left_ms.map_or(max_ms, |left_ms| left_ms.min(max_ms)).saturating_sub(1)
     }
 
     /// Advances the lease clock. The leader proposes a tick if one is due and the logs have space
@@ -90,7 +97,8 @@ impl<R> StoreApplier<R> {
             // Propose the entry that advances lease time directly, bypassing the write queue. In
             // that queue, a later lease renewal could overtake it, and the lease would then lose
             // time that passed before its renewal.
-            let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));
+            let elapsed_ms = self.store.limit_tick(self.lease_clock.elapsed_ms, MAX_TICK_LEASES);
+            let tick = Command::Lease(LeaseCommand::Tick(elapsed_ms));
             let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
             entry.push(&tick);
             self.lease_clock.proposed_in = cx.raft.propose(entry).ok().map(|_| term);
@@ -113,7 +121,9 @@ impl<R> StoreApplier<R> {
             return left_ms < elapsed_ms && now_ms >= cx.leadership.since_ms + grace_ms;
         }
 
-        elapsed_ms >= if last.left_ms.is_none() { RENEWAL_TICK_MS } else { CHECKPOINT_MS }
+        let short_ms = self.store.shortest_new_ttl_s().map(|ttl_s| ttl_s * TICK_MS_PER_TTL_S);
+        let renewal_ms = short_ms.map_or(RENEWAL_TICK_MS, |short_ms| short_ms.min(RENEWAL_TICK_MS));
+        elapsed_ms >= if last.left_ms.is_none() { renewal_ms } else { CHECKPOINT_MS }
     }
 }
 

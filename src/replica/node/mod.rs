@@ -155,7 +155,7 @@ impl<R> Replica<R> {
             && self.is_serving()
             && self.storage().is_end_marked()
             && self.requests.is_empty()
-            && self.store().leases().len() == 0
+            && self.store().lease_count() == 0
             && self.membership.leave_tracker.leaving().is_empty()
             && !self.is_memory_low()
             && self.storage().log_space() == LogSpace::Enough;

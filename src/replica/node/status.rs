@@ -54,7 +54,7 @@ impl<R> Replica<R> {
                 compacted: self.store().compacted(),
                 keys: self.store().len() as u64,
                 payload_bytes: self.store().payload_bytes() as u64,
-                leases: self.store().leases().len() as u64,
+                leases: self.store().lease_count() as u64,
             }),
             not_ready_reason: self.not_ready_reason(),
             slow_components: self.slow_components(),

@@ -64,7 +64,7 @@ pub(crate) fn grant(
 /// them before proposing. Grants in flight are not counted, but the limits leave headroom for them.
 fn check_share(user: UserId, cx: &HandlerContext<'_>) -> Result<(), Error> {
     let store = cx.replica.store();
-    let count = store.leases().len();
+    let count = store.lease_count();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_DIVISOR < count;
 
     // With access control, a user that holds 1% or more of all leases is rejected at 90% of
@@ -237,7 +237,7 @@ impl LeaseListStream {
     /// Collects a bounded number of further leases in `unsorted`, and checks that the caller may
     /// see them. If more remain, yields so that other calls can run.
     fn visit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
-        let bytes = cx.replica.store().leases().len() * LISTED_BYTES;
+        let bytes = cx.replica.store().lease_count() * LISTED_BYTES;
         cx.reserve(BudgetKind::ResponseBytes, bytes)?;
 
         let permissions = cx.permissions()?;

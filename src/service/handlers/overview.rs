@@ -184,7 +184,7 @@ pub(crate) fn leases(
         let next = rest.next().map_or(0, |lease| lease.id);
         (leases, next)
     };
-    let response = v1::LeasesResponse { leases, next, count: store.leases().len() as u64 };
+    let response = v1::LeasesResponse { leases, next, count: store.lease_count() as u64 };
     cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
     Ok(response)
 }

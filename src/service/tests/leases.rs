@@ -16,7 +16,7 @@ impl SoloCluster {
     /// Advances the clock until all leases have expired. Returns how long that took.
     pub(super) fn expire_all(&mut self) -> u64 {
         let began_ms = self.now_ms;
-        while self.service.replica.store().leases().len() > 0 && self.now_ms < began_ms + 60_000 {
+        while self.service.replica.store().lease_count() > 0 && self.now_ms < began_ms + 60_000 {
             self.run(25);
         }
         self.now_ms - began_ms
@@ -231,7 +231,7 @@ fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
     let store = solo.service.replica.store();
     let owned_by =
         |name| store.lease_ids().filter(|id| store.lease_owner(*id) == Some(name)).count();
-    assert_eq!((owned_by("root"), owned_by("alice")), (1, store.leases().len() - 1));
+    assert_eq!((owned_by("root"), owned_by("alice")), (1, store.lease_count() - 1));
 }
 
 #[test]

@@ -169,7 +169,7 @@ fn a_wait_ends_with_its_permission_or_password_and_shows_no_later_write() {
 #[test]
 fn a_put_that_is_rejected_or_cancelled_leaves_no_lease() {
     let (mut solo, alice) = with_auth_and_limits(ClientLimits::default());
-    let leases = |solo: &SoloCluster| solo.service.replica.store().leases().len();
+    let leases = |solo: &SoloCluster| solo.service.replica.store().lease_count();
     solo.call_as(alice.clone(), conditional(KeyVerb::Put, "k?ttl=1h", Some(b"*"))).unwrap();
     assert_eq!(leases(&solo), 0);
 
@@ -195,7 +195,7 @@ fn a_rewritten_key_keeps_one_lease_which_only_accepted_puts_renew() {
     for tag in [None, Some("\"3\""), Some("*"), Some("\"1\", \"5\""), None] {
         solo.waited(1_000);
         assert_eq!(solo.lease_after(put(tag)), lease, "{tag:?}");
-        assert_eq!(solo.service.replica.store().leases().len(), 1);
+        assert_eq!(solo.service.replica.store().lease_count(), 1);
     }
     assert_eq!(solo.service.replica.get(b"k").unwrap().fields().writes, 6);
 
@@ -249,7 +249,7 @@ fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
     solo.begin_as(0, &ROOT, put());
     solo.begin_as(1, &ROOT, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: lease }));
     assert_ne!(present(&mut solo), lease);
-    assert_eq!(solo.service.replica.store().leases().len(), 1);
+    assert_eq!(solo.service.replica.store().lease_count(), 1);
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_rejected_put() {
 
     assert_eq!(solo.call::<()>(plain(KeyVerb::Put, "b?ttl=1h")), Err(Error::MemoryFull));
     assert_eq!(solo.call(plain(KeyVerb::Post, "a?renew")), Ok(true));
-    assert_eq!(solo.service.replica.store().leases().len(), 1);
+    assert_eq!(solo.service.replica.store().lease_count(), 1);
 }
 
 #[test]

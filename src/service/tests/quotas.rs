@@ -110,7 +110,7 @@ fn every_kind_of_put_is_rejected_and_leaves_neither_a_revision_nor_a_lease() {
         assert_eq!(solo.rejecting_prefix(request).as_deref(), Some("a/"), "{method:?}");
     }
     let store = solo.service.replica().store();
-    assert_eq!((store.revision(), store.leases().len()), (revision, 1));
+    assert_eq!((store.revision(), store.lease_count()), (revision, 1));
 }
 
 #[test]

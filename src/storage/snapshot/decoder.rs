@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 
 use super::frame::{FrameKind, SnapshotFrame, SnapshotFrameReader};
-use super::{FIRST_VERSION, SnapshotEncoder, SnapshotError, V1_ITEM_HEADER_BYTES, VERSION};
+use super::{FIRST_VERSION, SnapshotEncoder, SnapshotError, V1_ITEM_HEADER_BYTES, VERSION, leases};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::op::{BLOCK_BYTES, DiskReader, FileName};
 use crate::storage::recovery::RecoveryError;
@@ -279,8 +279,12 @@ impl SnapshotDecoder {
                 self.item_count += items.len() as u64;
                 SnapshotPart::Items(items)
             }
-            FrameKind::Leases => {
-                let leases = read_leases(frame).ok_or(malformed)?;
+            FrameKind::Leases | FrameKind::KeyLeases => {
+                let leases = match frame.kind {
+                    FrameKind::Leases => leases::decode_ordinary(frame.payload, frame.count),
+                    _ => leases::decode_key_leases(&frame.payload, frame.count),
+                };
+                let leases = leases.ok_or(malformed)?;
                 self.other_count += leases.len() as u64;
                 SnapshotPart::Leases(leases)
             }
@@ -395,16 +399,6 @@ fn read_items(frame: SnapshotFrame) -> Option<Vec<KeyValue>> {
         items.push(item);
     }
     (items.len() == frame.count as usize).then_some(items)
-}
-
-fn read_leases(SnapshotFrame { mut payload, count, .. }: SnapshotFrame) -> Option<Vec<Lease>> {
-    let is_whole = payload.len() == count as usize * size_of::<[u64; 3]>();
-    let lease = |_| Lease {
-        id: payload.get_i64_le(),
-        ttl_s: payload.get_u64_le(),
-        left_ms: Some(payload.get_u64_le()).filter(|left_ms| *left_ms > 0),
-    };
-    is_whole.then(|| (0..count).map(lease).collect())
 }
 
 /// Decodes the items of a frame in snapshot version 1.

@@ -7,11 +7,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-use super::FIRST_VERSION;
 use super::frame::{
     FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, FrameKind, SnapshotFrame, SnapshotFrameWriter,
     open_frame,
 };
+use super::{FIRST_VERSION, leases};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
     AuthSnapshotPart, ClaimSnapshotPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES,
@@ -112,18 +112,25 @@ impl SnapshotEncoder {
         Some(self.with_header(frame))
     }
 
-    /// Adds up to 65,536 leases. Returns a chunk of the file, or `None` if `leases` is empty.
+    /// Adds up to 65,536 leases. Returns a chunk of the file, or `None` if `leases` is empty. If
+    /// this snapshot version predates key leases, they are written as ordinary ones.
     #[must_use]
     pub fn push_leases(&mut self, leases: &[Lease]) -> Option<Bytes> {
-        if leases.is_empty() {
-            return None;
-        }
-        let numbers =
-            |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
-        let payload: Vec<u8> = leases.iter().flat_map(numbers).flat_map(u64::to_le_bytes).collect();
+        let has_kinds = self.version >= FIRST_VERSION + u32::from(StoreFormat::KEY_LEASES.0);
+        let (of_keys, ordinary): (Vec<_>, Vec<_>) =
+            leases.iter().partition(|lease| has_kinds && lease.belongs_to_key());
         self.item_count += leases.len() as u64;
-        let frame = self.frames.write(FrameKind::Leases, leases.len() as u32, &payload);
-        Some(self.with_header(frame))
+
+        let frames = [
+            (FrameKind::Leases, ordinary.len(), leases::encode_ordinary(&ordinary)),
+            (FrameKind::KeyLeases, of_keys.len(), leases::encode_key_leases(&of_keys)),
+        ];
+        let written = frames
+            .into_iter()
+            .filter(|(_, count, _)| *count > 0)
+            .map(|(kind, count, payload)| self.frames.write(kind, count as u32, &payload))
+            .reduce(|first, second| [first, second].concat().into())?;
+        Some(self.with_header(written))
     }
 
     /// Adds users and roles to the snapshot. Returns the next bytes of the file, for the caller to

@@ -43,6 +43,7 @@ pub(super) enum FrameKind {
     Auth = 5,
     Claims = 6,
     Section = 7,
+    KeyLeases = 8,
 }
 
 /// A frame whose checksum is correct.
@@ -196,6 +197,7 @@ impl SnapshotFrameReader {
             5 => FrameKind::Auth,
             6 => FrameKind::Claims,
             7 => FrameKind::Section,
+            8 => FrameKind::KeyLeases,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
 

@@ -21,6 +21,9 @@
 //!  items   kind 2   `count` times the length of an `mvccpb.KeyValue`, a varint, and the message
 //!  leases  kind 4   `count` times the id, the time to live in seconds, and the milliseconds that are
 //!                   left or 0, each of 64 bits. The footer counts them as items
+//!  key     kind 8   `count` times these varints: the difference from the previous id, the time to
+//!  leases           live, the milliseconds that are left or 0, the spent seconds, the revision at
+//!                   which the lease lost its key or 0, and in the former case the hash of that key
 //!  users   kind 5   an `AuthSnapshotPart`. The footer counts the frame as one item
 //!  claims  kind 6   a `ClaimSnapshotPart`, after all items. The footer counts the frame as one item
 //!  others  kind 7   a `SnapshotSection`: the quotas, before all items; owners of leases; or the summary of
@@ -42,7 +45,8 @@
 //!
 //! The snapshot version is one more than the [`StoreFormat`](crate::types::StoreFormat) of the
 //! store. Version 2 has no leases and no users. Version 3 has no claims, no member list in its
-//! configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7.
+//! configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7, and
+//! versions up to 6 none of kind 8.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -54,6 +58,7 @@
 mod decoder;
 mod encoder;
 mod frame;
+mod leases;
 
 use thiserror::Error;
 

@@ -27,7 +27,7 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use change::check_change;
-pub use permissions::{DeniedAccess, KeyAccess, ReadableKeys, UserPermissions};
+pub use permissions::{DeniedAccess, KeyAccess, ReadableKeys, UsedLease, UserPermissions};
 use permissions::{MergedRangeCache, PermittedRanges};
 
 use super::StateHash;
@@ -347,7 +347,7 @@ impl AuthStore {
         let names = self.users().flat_map(|user| user.roles.iter().chain([&user.name]));
         names.for_each(|name| hash.update(name.as_bytes()));
         let content = u64::from_le_bytes(*hash.finish().as_ref().first_chunk().expect("32 bytes"));
-        StateHash::of(&[self.header.version, self.header.is_enabled.into(), content])
+        StateHash::of([self.header.version, self.header.is_enabled.into(), content])
     }
 
     fn check_root_user(&self) -> Result<(), AuthError> {

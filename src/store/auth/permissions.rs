@@ -15,7 +15,7 @@ use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
-use crate::store::Store;
+use crate::store::{Store, Version};
 use crate::types::{AuthChange, AuthUser, Command, LeaseCommand, UserId};
 
 /// The cache of merged ranges is cleared when it holds this many, which take about 32 MiB.
@@ -28,6 +28,15 @@ pub enum KeyAccess {
     Read,
     /// Putting or deleting the key.
     Write,
+}
+
+/// A lease that an operation of a transaction uses.
+#[derive(Clone, Copy, Debug)]
+pub enum UsedLease<'a> {
+    /// The lease that a put names.
+    Id(i64),
+    /// The lease that this key has, if any.
+    OfKey(&'a [u8]),
 }
 
 /// The exclusive end of a permitted range.
@@ -258,11 +267,11 @@ impl<'a> UserPermissions<'a> {
     }
 
     /// Checks the compares and both branches of a transaction, including nested transactions. Calls
-    /// `check_lease` with the lease of each put that has one.
+    /// `check_lease` with each lease that a put names or a renewal uses.
     pub fn check_txn(
         self,
         txn: &TxnRequest,
-        check_lease: &mut impl FnMut(i64) -> Result<(), AuthError>,
+        check_lease: &mut impl FnMut(UsedLease<'_>) -> Result<(), AuthError>,
     ) -> Result<(), AuthError> {
         if self.restricted_user.is_none() {
             return Ok(());
@@ -277,8 +286,14 @@ impl<'a> UserPermissions<'a> {
             }
             Some(Request::RequestPut(put)) if put.lease == 0 => self.check_put(put),
             Some(Request::RequestPut(put)) => {
-                self.check_put(put).and_then(|()| check_lease(put.lease))
+                self.check_put(put).and_then(|()| check_lease(UsedLease::Id(put.lease)))
             }
+            Some(Request::RequestAdd(add)) => self
+                .check(KeyAccess::Write, &add.key, &[])
+                .and_then(|()| self.check(KeyAccess::Read, &add.key, &[])),
+            Some(Request::RequestRenew(renew)) => self
+                .check(KeyAccess::Write, &renew.key, &[])
+                .and_then(|()| check_lease(UsedLease::OfKey(&renew.key))),
             Some(Request::RequestDeleteRange(delete)) => self.check_delete(delete),
             Some(Request::RequestTxn(txn)) => self.check_txn(txn, check_lease),
             None => Ok(()),
@@ -358,13 +373,19 @@ impl Store {
         // Revoking a lease deletes its keys, and renewing it keeps them from expiring. Using a
         // lease therefore needs write permission for all of its keys.
         let mut check_lease = permissions.lease_checker(self);
+        let mut check_used = |used: UsedLease<'_>| match used {
+            UsedLease::Id(id) => check_lease(id),
+            UsedLease::OfKey(key) => {
+                self.get(key).and_then(Version::lease).map_or(Ok(()), &mut check_lease)
+            }
+        };
 
         match command {
             Command::Set { key, .. } | Command::Delete { key } => {
                 permissions.check(KeyAccess::Write, key, &[])
             }
-            Command::Txn(txn) => permissions.check_txn(txn, &mut check_lease),
-            Command::Claim(claim) => permissions.check_txn(&claim.txn(), &mut check_lease),
+            Command::Txn(txn) => permissions.check_txn(txn, &mut check_used),
+            Command::Claim(claim) => permissions.check_txn(&claim.txn(), &mut check_used),
             // A key imported from etcd may refer to a lease id that does not exist. A user who
             // creates a lease with that id could delete the key by revoking it. So the user needs
             // write permission for the keys that already refer to the id.

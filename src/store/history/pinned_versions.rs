@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use crate::store::index::block_deque::BlockDeque;
-use crate::store::lease::VersionByKey;
+use crate::store::lease::table::VersionByKey;
 use crate::store::{Store, Version};
 use crate::types::Revision;
 

@@ -125,8 +125,8 @@ impl Store {
         events: impl Iterator<Item = &'a Version>,
     ) {
         let events = prefetch_batch(events);
-        // A create (`writes == 1`) has no previous version.
-        let overwrites = events.iter().filter(|event| event.fields().writes != 1);
+        // A put that created its key has no previous version.
+        let overwrites = events.iter().filter(|event| !event.is_creation());
         self.prefetch_older(&self.older.hash_batch(overwrites.map(|event| event.key())));
     }
 

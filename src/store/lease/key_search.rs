@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::VersionByKey;
+use super::table::VersionByKey;
 use crate::store::{Store, StoreView, Version};
 
 /// An incremental search for the keys attached to a lease. The caller must close its view with

@@ -128,9 +128,9 @@ impl LockClaims {
     pub(in crate::store) fn state_hash(&self) -> StateHash {
         let claims = self.by_key.iter().map(|(key, ids)| {
             let key = Version::new(&VersionFields::tombstone(key, Revision(0)));
-            key.state_hash().plus(StateHash::of(ids))
+            key.state_hash().plus(StateHash::of(ids.iter().copied()))
         });
-        claims.chain((self.epoch > 0).then(|| StateHash::of(&[self.epoch]))).sum()
+        claims.chain((self.epoch > 0).then(|| StateHash::of([self.epoch]))).sum()
     }
 }
 

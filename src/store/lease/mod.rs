@@ -17,62 +17,40 @@
 //! leader, and an election neither shortens nor restarts a TTL. The cost is one disk write per
 //! batch of renewals, and one every five seconds while any lease exists.
 //!
+//! A put with a TTL creates a lease of its own (`key_leases.rs`).
+//!
 //! A lease may have many keys, so ending it can take several steps. The command *pauses* when the
 //! store's work meter, a counter of visited keys, reaches the caller's `pause_at`, and is resumed
 //! later.
 
+mod chunked_map;
+pub(super) mod key_leases;
 pub(super) mod key_search;
 pub(super) mod lock_claims;
 pub(super) mod owners;
-
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+pub(super) mod table;
 
 use super::txn::DELETE_STEP_KEYS;
 use super::{
     ApplyOutcome, CommandEffect, PausedCommand, StateHash, Store, StoreError, Version,
     VersionFields,
 };
-use crate::types::{
-    Lease, LeaseCommand, LeaseOwnerSection, MAX_KEY_BYTES, Revision, StoreFormat, UserId,
-};
-use lock_claims::LockClaims;
-use owners::LeaseOwners;
+use crate::types::{Lease, LeaseCommand, LeaseOwnerSection, Revision, StoreFormat, UserId};
+use table::{AttachedKeys, LAST_TIME_MS, LEASE_BYTES, LeaseCounts, LeaseTable, RENEWED, REVOKED};
 
-/// The sentinel expiry time of a lease that was granted or renewed since the last `Tick` command
-/// advanced the lease clock. Its TTL starts at the next tick.
-const RENEWED: u64 = u64::MAX;
-/// The sentinel expiry time of a lease that is being revoked. It sorts first, and counts as already
-/// expired.
-const REVOKED: u64 = 0;
-/// The memory of one lease: its entries in the indexes by id and by expiry, and the copy that a
-/// running snapshot holds.
-pub const LEASE_BYTES: usize = 128;
-/// The memory of one entry in the index of keys attached to leases.
-const ATTACHED_BYTES: usize = 32;
+/// The number of key leases that one tick starts with the same expiry time. Each further group of
+/// this size expires [`GROUP_DELAY_MS`] later, so that even millions of keys that are restored at
+/// once do not hold up writes when they expire.
+const GROUP_LEASES: u64 = 4 << 10;
+const GROUP_DELAY_MS: u64 = 25;
 
-#[derive(Debug, Default)]
-pub(super) struct LeaseTable {
-    /// The lease clock: the sum of all ticks. Its origin differs between members, so only
-    /// differences are meaningful.
-    time_ms: u64,
-    by_id: BTreeMap<i64, LeaseLifetime>,
-    /// The expiry time and the id of each lease, earliest first.
-    by_expiry: BTreeSet<(u64, i64)>,
-    /// The newest version of every key that has a lease, ordered by lease id and then by key.
-    keys: BTreeSet<(i64, VersionByKey)>,
-    /// The number of leases with at least one attached key.
-    in_use_count: usize,
-    /// The number of leases that have expired since this process started.
-    expired_count: u64,
-    /// The leases that expired since the last call of [`take_expiries`](Store::take_expiries), or
-    /// `None` if they are not being collected.
-    expiries: Option<Vec<ExpiredLease>>,
-    /// The `Lock` and `Campaign` calls that rely on each lock key.
-    pub(super) claims: LockClaims,
-    /// The user who requested each lease.
-    pub(super) owners: LeaseOwners,
+/// The progress of a command that ends leases.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LeaseSweep {
+    /// A revoke, and the store's revision before it, which shows whether any key was deleted.
+    Revoke(Revision),
+    /// A tick, and the number of key leases whose TTL it has started.
+    Tick(u64),
 }
 
 /// A lease that has expired.
@@ -86,124 +64,43 @@ pub struct ExpiredLease {
     pub deleted: usize,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct LeaseLifetime {
-    ttl_s: u64,
-    expires_ms: u64,
-    /// The number of keys that are attached to the lease. It omits imported or salvaged keys that
-    /// already referred to the lease's id before the lease was granted.
-    key_count: u32,
-}
-
-/// A version that is ordered and compared by its key alone.
-#[derive(Debug)]
-pub(super) struct VersionByKey(pub(super) Version);
-
-impl LeaseTable {
-    /// Adds a key's newest version to the index of attached keys, if it has a lease.
-    pub(super) fn attach(&mut self, version: &Version) {
-        if let Some(id) = version.lease()
-            && self.keys.replace((id, VersionByKey(version.clone()))).is_none()
-        {
-            self.adjust_key_count(id, 1);
-        }
-    }
-
-    /// Removes a replaced or deleted version from the index of attached keys, and drops the lock
-    /// claims on its key.
-    pub(super) fn detach(&mut self, version: &Version) {
-        if let Some(id) = version.lease() {
-            self.claims.take(version.key());
-            self.keys.remove(&(id, VersionByKey(version.clone())));
-            self.adjust_key_count(id, -1);
-        }
-    }
-
-    /// Adjusts the key count of a lease. An imported or salvaged key may predate its lease and be
-    /// missing from the count, so the subtraction saturates.
-    fn adjust_key_count(&mut self, id: i64, change: i32) {
-        let Some(LeaseLifetime { key_count: keys, .. }) = self.by_id.get_mut(&id) else { return };
-        self.in_use_count -= usize::from(*keys > 0);
-        *keys = keys.saturating_add_signed(change);
-        self.in_use_count += usize::from(*keys > 0);
-    }
-
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.by_id.len() * LEASE_BYTES
-            + self.keys.len() * ATTACHED_BYTES
-            + self.claims.memory_bytes()
-            + self.owners.memory_bytes()
-    }
-
-    /// Removes and returns all leases, before a snapshot is loaded. The lease clock, which only the
-    /// leader's `Tick` commands normally advance, moves on by 1 ms. The snapshot may include ticks
-    /// that this member never applied, and code that detects a tick by a change of the clock must
-    /// notice them.
-    pub(super) fn clear(&mut self) -> LeaseTable {
-        std::mem::replace(
-            self,
-            LeaseTable {
-                time_ms: self.time_after(1),
-                expired_count: self.expired_count,
-                ..LeaseTable::default()
-            },
-        )
-    }
-
-    /// Frees one entry of each lease map. The contents of a cleared store are freed in such small
-    /// steps to avoid blocking the thread. Returns false if nothing was left.
-    pub(super) fn free_one(&mut self) -> bool {
-        self.by_expiry.pop_last();
-        self.by_id.pop_last().is_some()
-            | self.keys.pop_last().is_some()
-            | self.claims.free_one()
-            | self.owners.free_one()
-    }
-
-    fn insert(&mut self, Lease { id, ttl_s, left_ms }: Lease) {
-        self.by_id.entry(id).or_insert(LeaseLifetime { ttl_s, expires_ms: RENEWED, key_count: 0 });
-        self.reschedule(id, left_ms.map_or(RENEWED, |left_ms| self.time_after(left_ms)));
-    }
-
-    /// Sets the expiry time of a lease. Returns false if there is no such lease.
-    fn reschedule(&mut self, id: i64, expires_ms: u64) -> bool {
-        let Some(lifetime) = self.by_id.get_mut(&id) else { return false };
-        let old_expires_ms = std::mem::replace(&mut lifetime.expires_ms, expires_ms);
-        let was_indexed = self.by_expiry.remove(&(old_expires_ms, id));
-        debug_assert!(was_indexed || old_expires_ms == RENEWED, "only a new lease lacks an expiry");
-        self.by_expiry.insert((expires_ms, id))
-    }
-
-    /// Returns the lease time `duration_ms` from now, capped so that it cannot collide with
-    /// `RENEWED`.
-    fn time_after(&self, duration_ms: u64) -> u64 {
-        self.time_ms.saturating_add(duration_ms).min(RENEWED / 2)
-    }
-
-    fn describe(&self, id: i64, LeaseLifetime { ttl_s, expires_ms, .. }: LeaseLifetime) -> Lease {
-        let left_ms = (expires_ms != RENEWED).then(|| expires_ms.saturating_sub(self.time_ms));
-        Lease { id, ttl_s, left_ms }
-    }
-}
-
 impl Store {
     /// Returns the lease with this id, if it exists.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<Lease> {
-        self.leases.by_id.get(&id).map(|lifetime| self.leases.describe(id, *lifetime))
+        self.leases.by_id.get(id).map(|record| record.describe(id, self.leases.time_ms))
     }
 
     /// Returns all leases, ordered by id.
-    pub fn leases(&self) -> impl ExactSizeIterator<Item = Lease> {
-        self.leases.by_id.iter().map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
+    pub fn leases(&self) -> impl Iterator<Item = Lease> {
+        self.leases.by_id.iter().map(|(id, record)| record.describe(*id, self.leases.time_ms))
+    }
+
+    /// Returns the number of leases of all kinds.
+    #[must_use]
+    pub fn lease_count(&self) -> usize {
+        self.leases.by_id.len()
+    }
+
+    /// Returns the number of leases that do not belong to a key.
+    #[must_use]
+    pub fn ordinary_lease_count(&self) -> usize {
+        self.leases.counts.empty + self.leases.counts.in_use
+    }
+
+    /// Returns the memory of the leases, except those that count as history.
+    #[must_use]
+    pub fn lease_bytes(&self) -> usize {
+        self.leases.memory_bytes()
     }
 
     /// Returns the leases from `first` on, in the order of their ids as unsigned numbers.
     pub fn leases_from(&self, first: i64) -> impl Iterator<Item = Lease> {
-        let by_id = &self.leases.by_id;
-        let positive = by_id.range(first..).take_while(move |_| first >= 0);
-        let negative = by_id.range(if first < 0 { first } else { i64::MIN }..0);
-        positive.chain(negative).map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
+        let LeaseTable { by_id, time_ms, .. } = &self.leases;
+        let positive = by_id.iter_from(first).take_while(move |_| first >= 0);
+        let negative = by_id.iter_from(if first < 0 { first } else { i64::MIN });
+        let negative = negative.take_while(|(id, _)| *id < 0);
+        positive.chain(negative).map(|(id, record)| record.describe(*id, *time_ms))
     }
 
     /// Returns the name of the user that requested a lease, if it was granted while access control
@@ -213,26 +110,36 @@ impl Store {
         self.leases.owners.owner_of(id)
     }
 
-    /// Returns the number of leases that a user owns. While access control is off, all leases count
-    /// as the caller's.
+    /// Returns the number of leases that a user owns. While access control is off, all ordinary
+    /// leases count as the caller's.
     #[must_use]
     pub fn leases_held_by(&self, user: UserId) -> usize {
         match self.auth.name_of(user) {
             Some(name) if self.auth.is_enabled() => self.leases.owners.count(name),
-            _ => self.leases.by_id.len(),
+            _ => self.ordinary_lease_count(),
         }
     }
 
-    /// Returns the estimated memory of the leases that have no attached keys.
+    /// Returns the estimated memory of the ordinary leases that have no attached keys.
     #[must_use]
     pub fn empty_lease_bytes(&self) -> usize {
-        let LeaseTable { by_id, in_use_count, owners, .. } = &self.leases;
-        (by_id.len() - in_use_count) * (LEASE_BYTES + owners.memory_bytes() / by_id.len().max(1))
+        let LeaseTable { counts: LeaseCounts { empty, in_use, .. }, owners, .. } = &self.leases;
+        empty * (LEASE_BYTES + owners.memory_bytes() / (empty + in_use).max(1))
     }
 
     /// Returns the ids of all leases, ordered by expiry time.
     pub fn lease_ids(&self) -> impl DoubleEndedIterator<Item = i64> {
-        self.leases.by_expiry.iter().map(|(_, id)| *id)
+        self.leases.by_expiry.iter().map(|((_, id), ())| *id)
+    }
+
+    /// Returns `elapsed_ms`, or a shorter time if a tick of that length would expire more than
+    /// about `max_leases`.
+    #[must_use]
+    pub fn limit_tick(&self, elapsed_ms: u64, max_leases: usize) -> u64 {
+        let LeaseTable { by_expiry, time_ms, .. } = &self.leases;
+        let left =
+            by_expiry.iter().map(|((expires_ms, _), ())| expires_ms.saturating_sub(*time_ms));
+        left.take_while(|left_ms| *left_ms < elapsed_ms).nth(max_leases).unwrap_or(elapsed_ms)
     }
 
     /// Returns the keys attached to a lease, in key order. The changes of a command that is only
@@ -247,16 +154,15 @@ impl Store {
         id: i64,
         key: &[u8],
     ) -> impl Iterator<Item = &Version> + use<'_> {
-        // `key` may be a range end that exceeds the maximum key length, which `Version::new`
-        // rejects. Search for the keys after its truncated form instead.
-        let start = &key[..key.len().min(MAX_KEY_BYTES)];
-        let first = (id, VersionByKey(Version::new(&VersionFields::tombstone(start, Revision(0)))));
-        let first = if start == key { Bound::Included(first) } else { Bound::Excluded(first) };
-        self.leases
-            .keys
-            .range((first, Bound::Unbounded))
-            .take_while(move |(lease_id, _)| *lease_id == id)
-            .map(|(_, VersionByKey(version))| version)
+        self.leases.keys_from(id, key)
+    }
+
+    /// Updates the leases after `new` has replaced `old` as the newest version of a key.
+    #[inline]
+    pub(super) fn update_leases(&mut self, old: Option<&Version>, new: &Version) {
+        if new.lease().is_some() || old.is_some_and(|old| old.lease().is_some()) {
+            self.change_leases(|leases| leases.replace(old, new));
+        }
     }
 
     /// Returns the lease clock, which each tick advances. Its origin differs between members.
@@ -279,7 +185,7 @@ impl Store {
 
     /// Loads leases from a snapshot.
     pub fn load_leases(&mut self, leases: &[Lease]) {
-        leases.iter().for_each(|lease| self.leases.insert(*lease));
+        self.change_leases(|table| leases.iter().for_each(|lease| table.insert(*lease)));
     }
 
     /// Loads lease owners from a snapshot, after the leases. Entries for missing leases are
@@ -287,17 +193,14 @@ impl Store {
     pub(super) fn load_owners(&mut self, part: &LeaseOwnerSection) {
         let LeaseTable { by_id, owners, .. } = &mut self.leases;
         for owner in &part.owners {
-            let ids = owner.leases.iter().filter(|id| by_id.contains_key(id));
+            let ids = owner.leases.iter().filter(|id| by_id.get(**id).is_some());
             ids.for_each(|id| owners.insert(*id, &owner.name));
         }
     }
 
     pub(super) fn lease_hash(&self) -> StateHash {
-        let numbers = |lease: Lease| {
-            [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(RENEWED)]
-        };
-        let keys = self.leases.keys.iter().map(|(_, key)| key.0.state_hash());
-        let leases = self.leases().map(|lease| StateHash::of(&numbers(lease)));
+        let keys = self.leases.all_keys().map(Version::state_hash);
+        let leases = self.leases().map(|lease| StateHash::of(lease.hashed_numbers(RENEWED)));
         leases.chain(keys).chain([self.leases.claims.state_hash()]).sum()
     }
 
@@ -317,7 +220,7 @@ impl Store {
                 Err(StoreError::LeaseExists)
             }
             LeaseCommand::Grant { id, ttl_s } => {
-                self.leases.insert(Lease { id, ttl_s, left_ms: None });
+                self.leases.insert(Lease::new(id, ttl_s));
                 if self.format >= StoreFormat::QUOTAS
                     && let Some(name) = user.and_then(|user| self.auth.name_of(user))
                 {
@@ -333,12 +236,13 @@ impl Store {
                 Ok(CommandEffect::Unchanged)
             }
             LeaseCommand::Revoke(id) => match self.leases.reschedule(id, REVOKED) {
-                true => return self.sweep_leases(Some(self.revision), pause_at),
-                false => Err(StoreError::LeaseNotFound),
+                Some(_) => return self.sweep_leases(LeaseSweep::Revoke(self.revision), pause_at),
+                None => Err(StoreError::LeaseNotFound),
             },
             LeaseCommand::Tick(elapsed_ms) => {
                 self.leases.time_ms = self.leases.time_after(elapsed_ms);
-                return self.sweep_leases(None, pause_at);
+                self.leases.shortest_new_ttl_s = None;
+                return self.sweep_leases(LeaseSweep::Tick(0), pause_at);
             }
         };
         Some(self.finish(result))
@@ -347,32 +251,24 @@ impl Store {
     /// Removes the expired and revoked leases, and deletes their keys. Returns `None` if the
     /// store's work counter reached `pause_at` first; the command must then be resumed.
     ///
-    /// For a revoke, `revoked_at` is the store's revision before the command, which shows whether
-    /// any key was deleted. It is `None` for a `Tick`, the command by which the leader advances the
-    /// lease clock. A tick also starts the TTLs of the leases that were granted or renewed since
-    /// the previous one.
+    /// A tick also starts the TTLs of the leases that were granted or renewed since the previous
+    /// one.
     pub(super) fn sweep_leases(
         &mut self,
-        revoked_at: Option<Revision>,
+        mut sweep: LeaseSweep,
         pause_at: u64,
     ) -> Option<ApplyOutcome> {
-        let is_tick = revoked_at.is_none();
         while self.work() < pause_at {
-            let leases = &mut self.leases;
-            if let Some(&(expires_ms, id)) = leases.by_expiry.first()
-                && expires_ms <= leases.time_ms
+            if let Some((expires_ms, id)) = self.leases.by_expiry.first_key()
+                && expires_ms <= self.leases.time_ms
             {
                 self.continue_revoke(id, DELETE_STEP_KEYS.min(self.work.remaining(pause_at)));
-            } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
-                // All expired leases are removed. A granted or renewed lease starts its TTL only at
-                // the next `Tick` command, which is this one, so set the expiry time of one such
-                // lease.
-                leases.reschedule(
-                    id,
-                    leases.time_after(leases.by_id[&id].ttl_s.saturating_mul(1000)),
-                );
+            } else if let LeaseSweep::Tick(started) = &mut sweep
+                && self.start_next_ttl(started)
+            {
+                // More leases may be waiting for their TTL to start.
             } else {
-                let had_no_keys = revoked_at == Some(self.revision);
+                let had_no_keys = matches!(sweep, LeaseSweep::Revoke(at) if at == self.revision);
                 return Some(self.finish(Ok(if had_no_keys {
                     CommandEffect::Unchanged
                 } else {
@@ -381,15 +277,34 @@ impl Store {
             }
             self.work.charge(1);
         }
-        self.paused = Some(PausedCommand::LeaseSweep { revoked_at });
+        self.paused = Some(PausedCommand::LeaseSweep(sweep));
         None
+    }
+
+    /// Sets the expiry time of one lease that was granted or renewed before the current tick.
+    /// `started` counts the key leases among them. Returns false if there is no such lease.
+    fn start_next_ttl(&mut self, started: &mut u64) -> bool {
+        let leases = &mut self.leases;
+        let next = leases.by_expiry.iter_from((LAST_TIME_MS + 1, i64::MIN)).next();
+        let Some(&((sentinel, id), ())) = next else { return false };
+
+        let time_ms = leases.time_ms;
+        leases.reschedule_with(id, |record| {
+            let mut left_ms = record.ttl_s.saturating_sub(RENEWED - sentinel).saturating_mul(1000);
+            if !matches!(record.keys, AttachedKeys::Ordinary(_)) {
+                left_ms = left_ms.saturating_add(*started / GROUP_LEASES * GROUP_DELAY_MS);
+                *started += 1;
+            }
+            time_ms.saturating_add(left_ms).min(LAST_TIME_MS)
+        });
+        true
     }
 
     /// Deletes up to `max_keys` keys of lease `id`, which must be the first to expire. After its
     /// last key, removes the lease. All its keys are deleted at one revision.
     fn continue_revoke(&mut self, id: i64, max_keys: usize) {
         debug_assert_eq!(
-            self.leases.by_expiry.first().map(|(_, first)| *first),
+            self.leases.by_expiry.first_key().map(|(_, first)| first),
             Some(id),
             "leases end in order of expiry"
         );
@@ -403,12 +318,8 @@ impl Store {
         }
 
         if is_last {
-            let ended = self.leases.by_id.remove(&id);
-            assert!(ended.is_some_and(|lease| lease.key_count == 0), "a lease ends after its keys");
-            self.leases.owners.remove(id);
-
             let deleted = self.events_after(self.revision).len();
-            if self.leases.by_expiry.pop_first() != Some((REVOKED, id)) {
+            if self.leases.remove(id) != REVOKED {
                 self.leases.expired_count += 1;
                 if let Some(expiries) = &mut self.leases.expiries {
                     expiries.push(ExpiredLease { id, revision: at, deleted });
@@ -422,23 +333,3 @@ impl Store {
         }
     }
 }
-
-impl Ord for VersionByKey {
-    fn cmp(&self, other: &VersionByKey) -> Ordering {
-        self.0.key().cmp(other.0.key())
-    }
-}
-
-impl PartialOrd for VersionByKey {
-    fn partial_cmp(&self, other: &VersionByKey) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for VersionByKey {
-    fn eq(&self, other: &VersionByKey) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for VersionByKey {}

@@ -10,7 +10,7 @@ use crate::store::index::block_deque::BlockDeque;
 use crate::store::index::event_index::EventIndex;
 use crate::store::index::index_builder::IndexBuilder;
 use crate::store::index::sorted_index::SortedIndex;
-use crate::store::lease::LeaseTable;
+use crate::store::lease::table::LeaseTable;
 
 /// The former contents of a cleared store. Freeing millions of versions at once would block the
 /// store's thread, so the caller frees them in small steps.

@@ -23,6 +23,7 @@ use bytes::Bytes;
 
 use crate::store::history::pinned_versions::PinnedVersions;
 use crate::store::history::retention::RevisionPin;
+use crate::store::lease::table::LeaseSnapshot;
 use crate::store::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::{
     AuthSnapshotPart, ClaimSnapshotPart, Lease, Revision, SnapshotSection, StoreFormat,
@@ -30,8 +31,8 @@ use crate::types::{
 
 /// The maximum number of keys visited for one page, which takes a few tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
-/// The maximum number of leases in one page.
-const MAX_PAGE_LEASES: usize = 8 << 10;
+/// The number of leases at which a page ends. It may have a few more.
+const PAGE_LEASES: usize = 8 << 10;
 
 /// A paginated read of all keys at one revision. It keeps the versions that it needs from being
 /// freed, so it must be closed with [`Store::close`].
@@ -47,7 +48,7 @@ pub struct StoreView {
     /// puts and deletes, which follows the keys.
     has_events: bool,
     /// The leases that are left to return. They precede the keys.
-    leases: Vec<Lease>,
+    leases: LeaseSnapshot,
     /// The users and roles that are left to return. They precede everything else.
     auth: Vec<AuthSnapshotPart>,
     /// The snapshot sections with quotas and lease owners that are left to return. They precede the
@@ -199,7 +200,7 @@ impl Store {
             revision,
             next: Some(Vec::new()),
             has_events: false,
-            leases: Vec::new(),
+            leases: LeaseSnapshot::default(),
             auth: Vec::new(),
             sections: Vec::new(),
             unsummarized: None,
@@ -211,7 +212,7 @@ impl Store {
     /// claims.
     fn open_with_leases(&mut self, revision: Revision, kind: ReaderKind) -> StoreView {
         StoreView {
-            leases: self.leases().collect(),
+            leases: self.leases.snapshot(),
             auth: self.auth.snapshot_parts(),
             sections: self.sections(),
             claims: self.leases.claims.snapshot_parts(),
@@ -294,8 +295,8 @@ impl Store {
         if let Some(part) = view.auth.pop() {
             return Some(ViewPage { auth: Some(Box::new(part)), ..page });
         }
-        if !view.leases.is_empty() {
-            page.leases = view.leases.split_off(view.leases.len().saturating_sub(MAX_PAGE_LEASES));
+        page.leases = view.leases.take(PAGE_LEASES);
+        if !page.leases.is_empty() {
             return Some(page);
         }
         if let Some(part) = view.sections.pop() {

@@ -107,11 +107,11 @@ impl EventFilter {
     /// Returns whether the event that wrote `version` must include the previous version of its key.
     #[must_use]
     pub fn wants_previous(&self, version: &Version) -> bool {
-        // A put that created its key (`writes == 1`) has no previous version. A lookup could
+        // A put that created its key has no previous version. A lookup could
         // wrongly find one, because a history imported from etcd may delete and recreate a key in
         // the same revision.
         self.previous_after.is_some_and(|after| version.revision() > after)
-            && version.fields().writes != 1
+            && !version.is_creation()
     }
 }
 

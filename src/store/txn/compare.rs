@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::store::work_meter::COMPARED_BYTES_PER_UNIT;
-use crate::store::{Store, Version, VersionFields};
+use crate::store::{Store, StoreError, Version, VersionFields};
 
 /// Returns the operand of a compare if it is a byte string, and an empty slice otherwise. The
 /// compare's target is ignored.
@@ -16,14 +16,25 @@ pub(super) fn expected_value(compare: &Compare) -> &[u8] {
     }
 }
 
+/// Returns the number of bytes that a compare parses in `version`: the whole value for a numeric
+/// comparison, and otherwise none.
+pub(super) fn parsed_bytes(compare: &Compare, version: Option<&Version>) -> usize {
+    let is_numeric = matches!(compare.target_union, Some(TargetUnion::Number(_)));
+    version.filter(|_| is_numeric).map_or(0, Version::value_bytes)
+}
+
 /// Evaluates a compare against the stored `version` of one key, which is `None` if the key is
 /// missing. For a missing key, etcd's version number (the count of writes), the revisions and the
-/// lease count as 0.
+/// lease count as 0. Only a numeric comparison can fail.
 pub(super) fn evaluate_compare(
     compare: &Compare,
     version: Option<&Version>,
     store: &Store,
-) -> bool {
+) -> Result<bool, StoreError> {
+    if let Some(TargetUnion::Number(expected)) = &compare.target_union {
+        return Ok(satisfies(store.number_in(version)?.cmp(expected), compare.result()));
+    }
+
     let number =
         |field: fn(VersionFields<'_>) -> i64| version.map(Version::fields).map_or(0, field);
 
@@ -52,10 +63,13 @@ pub(super) fn evaluate_compare(
             store.work.compare(version.value_prefix(expected.len() + 1), expected)
         }
         // A missing key differs from an empty value: as in etcd, every value compare on it fails.
-        (CompareTarget::Value, None) => return false,
+        (CompareTarget::Value, None) => return Ok(false),
     };
+    Ok(satisfies(ordering, compare.result()))
+}
 
-    match compare.result() {
+fn satisfies(ordering: Ordering, result: CompareResult) -> bool {
+    match result {
         CompareResult::Equal => ordering == Ordering::Equal,
         CompareResult::NotEqual => ordering != Ordering::Equal,
         CompareResult::Greater => ordering == Ordering::Greater,

@@ -20,6 +20,7 @@
 use bytes::Bytes;
 
 use super::compare::expected_value;
+use super::numbers::MAX_DECIMAL_LEN;
 use super::planner::{MAX_COMPARED_BYTES, MAX_TXN_VISITS, can_widen, max_overlap, range_of};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::range_request::SortTarget;
@@ -181,6 +182,7 @@ impl CostEstimator<'_> {
                     self.put_bytes += read_bytes.max(put.key.len() + put.value.len());
                 }
                 Some(Request::RequestPut(put)) => self.put_bytes += put.key.len() + put.value.len(),
+                Some(Request::RequestAdd(add)) => self.put_bytes += add.key.len() + MAX_DECIMAL_LEN,
                 Some(Request::RequestDeleteRange(delete)) => {
                     if delete.prev_kv {
                         self.add_read(&range_of(delete))?;
@@ -188,7 +190,7 @@ impl CostEstimator<'_> {
                     self.deletes.push((delete.key.clone(), delete.range_end.clone()));
                 }
                 Some(Request::RequestTxn(txn)) => self.add_txn(txn)?,
-                None => {}
+                Some(Request::RequestRenew(_)) | None => {}
             }
             self.check_work_limit()?;
         }

@@ -8,7 +8,9 @@
 
 pub(super) mod compare;
 pub(super) mod cost_estimate;
+mod numbers;
 pub(super) mod planner;
+mod puts;
 pub(super) mod read_only_txn;
 pub(super) mod validate;
 pub(super) mod write_growth;
@@ -20,12 +22,14 @@ use bytes::Bytes;
 use super::read::range::{RangeCounting, RangeRead, upper_bound};
 use super::work_meter::VISIT_BYTES;
 use super::{KeyValueContent, Store, StoreError, Version, messages};
+use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
+use crate::proto::mokv::v1::{AddRequest, RenewRequest};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::Revision;
 use planner::TxnPlanner;
@@ -78,6 +82,9 @@ pub(super) enum TxnStep {
     /// Ends the innermost transaction, and adds its response to that of the enclosing one.
     End,
     Put(PutRequest),
+    /// An add, and the sum that planning has computed for it.
+    Add(AddRequest, i64),
+    Renew(RenewRequest),
     Delete(DeleteRangeRequest),
     /// Continues a range delete: the remaining range, and the partial response.
     Deleting(DeleteRangeRequest, Box<DeleteRangeResponse>),
@@ -97,7 +104,13 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|operation| match &operation.request {
         Some(Request::RequestRange(_)) => true,
         Some(Request::RequestTxn(txn)) => is_read_only(txn),
-        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => false,
+        Some(
+            Request::RequestPut(_)
+            | Request::RequestAdd(_)
+            | Request::RequestRenew(_)
+            | Request::RequestDeleteRange(_),
+        )
+        | None => false,
     })
 }
 
@@ -105,10 +118,36 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 #[must_use]
 pub fn has_puts(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
-        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestPut(_) | Request::RequestAdd(_)) => true,
         Some(Request::RequestTxn(txn)) => has_puts(txn),
-        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
+        Some(
+            Request::RequestRange(_) | Request::RequestRenew(_) | Request::RequestDeleteRange(_),
+        )
+        | None => false,
     })
+}
+
+/// Returns whether a transaction uses anything that etcd's API lacks, and therefore needs
+/// [`StoreFormat::EXTENDED_TXNS`](crate::types::StoreFormat::EXTENDED_TXNS).
+#[must_use]
+pub fn has_extensions(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    request
+        .compare
+        .iter()
+        .any(|compare| matches!(compare.target_union, Some(TargetUnion::Number(_))))
+        || operations.any(|operation| match &operation.request {
+            Some(Request::RequestAdd(_) | Request::RequestRenew(_)) => true,
+            Some(Request::RequestPut(put)) => is_extended_put(put),
+            Some(Request::RequestTxn(txn)) => has_extensions(txn),
+            Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
+        })
+}
+
+/// Returns whether a put has an option that etcd's API lacks.
+#[must_use]
+pub fn is_extended_put(put: &PutRequest) -> bool {
+    put.ttl.is_some() || put.remaining_ttl.is_some() || put.version.is_some()
 }
 
 /// Returns whether a transaction may compare, read or delete a range of keys.
@@ -119,7 +158,8 @@ pub(super) fn has_ranges(request: &TxnRequest) -> bool {
             Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
             Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
             Some(Request::RequestTxn(txn)) => has_ranges(txn),
-            Some(Request::RequestPut(_)) | None => false,
+            Some(Request::RequestPut(_) | Request::RequestAdd(_) | Request::RequestRenew(_))
+            | None => false,
         })
 }
 
@@ -206,6 +246,13 @@ impl Store {
                 *revision = self.next_revision();
                 return Some(Response::ResponsePut(self.execute_put(&put, *revision, *responds)));
             }
+            TxnStep::Add(add, sum) => {
+                *revision = self.next_revision();
+                return Some(Response::ResponseAdd(self.execute_add(&add, sum, *revision)));
+            }
+            TxnStep::Renew(renew) => {
+                return Some(Response::ResponseRenew(self.execute_renew(&renew, *revision)));
+            }
             TxnStep::Delete(delete) => {
                 self.counts.deletes += 1;
                 if !delete.range_end.is_empty() {
@@ -266,41 +313,6 @@ impl Store {
         let bytes: usize = added.iter().map(|item| item.key.len() + item.value.len()).sum();
         self.work.charge(added.len().max(bytes / VISIT_BYTES));
         if kvs.is_empty() { *kvs = added } else { kvs.extend(added) }
-    }
-
-    /// Executes a put at revision `at`. With `ignore_value` or `ignore_lease`, the value or the
-    /// lease is taken from the key's previous version.
-    fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
-        let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
-        let hash = self.newest.hash(key);
-        if !(*prev_kv || *ignore_value || *ignore_lease) {
-            self.put(hash, key, value, *lease, at);
-            return PutResponse { header: header(at), prev_kv: None };
-        }
-
-        let previous = self.get(key).cloned();
-        // Verify a value before it is copied, or corrupt bytes would get a new, valid checksum.
-        if *ignore_value && let Some(copied) = &previous {
-            self.verify_version(copied);
-        }
-        let kept = previous.as_ref().map(Version::fields);
-        let value = match kept {
-            Some(kept) if *ignore_value => kept.value.unwrap_or_default(),
-            _ => value,
-        };
-        let lease = match kept {
-            Some(kept) if *ignore_lease => kept.lease,
-            _ => *lease,
-        };
-        self.put(hash, key, value, lease, at);
-
-        let mut returned = Vec::new();
-        self.add_messages(
-            previous.filter(|_| *prev_kv && responds).as_slice(),
-            KeyValueContent::Full,
-            &mut returned,
-        );
-        PutResponse { header: header(at), prev_kv: returned.pop() }
     }
 
     /// Deletes the next batch of keys in a range. Returns the response after the last batch, and

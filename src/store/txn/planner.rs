@@ -29,11 +29,13 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::TxnStep;
-use super::compare::{evaluate_compare, expected_value};
+use super::compare::{evaluate_compare, expected_value, parsed_bytes};
+use super::numbers::decimal_len;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::proto::mokv::v1::AddRequest;
 use crate::store::quotas::QuotaGrowth;
 use crate::store::read::range::{RangeCounting, RangeRead, range_contains, upper_bound};
 use crate::store::read::range_results::{has_filters, stops_at_limit};
@@ -281,11 +283,9 @@ impl TxnPlanner {
         let meter = &store.work;
         if compare.range_end.is_empty() {
             meter.charge(1);
-            return Ok(Some(evaluate_compare(
-                compare,
-                store.get_at(&compare.key, revision),
-                store,
-            )));
+            let version = store.get_at(&compare.key, revision);
+            self.charge(parsed_bytes(compare, version) / VISIT_BYTES)?;
+            return evaluate_compare(compare, version, store).map(Some);
         }
 
         let visits = 1 + expected_value(compare).len() / VISIT_BYTES;
@@ -295,7 +295,9 @@ impl TxnPlanner {
         let paused = meter.walk(keys, pause_at, |newest| {
             if let version @ Some(_) = store.version_at(newest, revision) {
                 *has_keys = true;
-                holds = self.charge(visits).map(|()| evaluate_compare(compare, version, store));
+                holds = self
+                    .charge(visits + parsed_bytes(compare, version) / VISIT_BYTES)
+                    .and_then(|()| evaluate_compare(compare, version, store));
             }
             holds == Ok(true)
         });
@@ -304,7 +306,7 @@ impl TxnPlanner {
         match paused.map(copy_key) {
             Some(next) => compare.key = next,
             None if *has_keys => return holds.map(Some),
-            None => return Ok(Some(evaluate_compare(compare, None, store))),
+            None => return evaluate_compare(compare, None, store).map(Some),
         }
         Ok(None)
     }
@@ -326,6 +328,8 @@ impl TxnPlanner {
             }
             Request::RequestRange(range) => self.begin_read(range, None, store)?,
             Request::RequestPut(put) => self.check_put(put, store)?,
+            Request::RequestAdd(add) => self.check_add(add, store)?,
+            Request::RequestRenew(renew) => self.plan.push_back(TxnStep::Renew(renew)),
             // A delete runs in small steps, so the number of deleted keys needs no limit. Only the
             // keys that it returns for `prev_kv` count toward the transaction's cost limit, like
             // those of a read.
@@ -366,6 +370,22 @@ impl TxnPlanner {
 
         self.puts.insert(put.key.clone(), read_bytes.max(sent_bytes));
         self.plan.push_back(TxnStep::Put(put));
+        Ok(())
+    }
+
+    /// Computes the sum of an add, and adds it to the plan. A transaction writes a key only once, so
+    /// no earlier operation can change the result.
+    fn check_add(&mut self, add: AddRequest, store: &Store) -> Result<(), StoreError> {
+        store.work.charge(1);
+        let current = store.get(&add.key);
+        self.charge(current.map_or(0, Version::value_bytes) / VISIT_BYTES)?;
+        let sum = store.sum(&add, current)?;
+
+        let value_bytes = decimal_len(sum);
+        self.put_bytes += add.key.len() + value_bytes;
+        self.quota_growth.record_write(&add.key, Some(value_bytes), store);
+        self.puts.insert(add.key.clone(), add.key.len() + value_bytes);
+        self.plan.push_back(TxnStep::Add(add, sum));
         Ok(())
     }
 

@@ -12,8 +12,12 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::proto::mokv::v1::AddRequest;
 use crate::store::StoreError;
-use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, StoreFormat};
+use crate::types::{Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, StoreFormat};
+
+/// The highest version that a put may set. It leaves space for all later writes of the key.
+const MAX_PUT_VERSION: i64 = 1 << 62;
 
 /// An exclusive range end that sorts after every valid key.
 static AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES + 1] = [u8::MAX; MAX_KEY_BYTES + 1];
@@ -93,9 +97,9 @@ pub fn deletes_own_put(request: &TxnRequest) -> bool {
 fn count_writes(request: &TxnRequest) -> usize {
     let operations = request.success.iter().chain(&request.failure);
     let counts = operations.map(|operation| match &operation.request {
-        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => 1,
+        Some(Request::RequestPut(_) | Request::RequestAdd(_) | Request::RequestDeleteRange(_)) => 1,
         Some(Request::RequestTxn(txn)) => count_writes(txn),
-        Some(Request::RequestRange(_)) | None => 0,
+        Some(Request::RequestRange(_) | Request::RequestRenew(_)) | None => 0,
     });
     counts.sum()
 }
@@ -119,7 +123,9 @@ pub(in crate::store) fn longest_start_key(request: &TxnRequest) -> usize {
         Some(Request::RequestRange(range)) => range.key.len(),
         Some(Request::RequestDeleteRange(delete)) => delete.key.len(),
         Some(Request::RequestTxn(txn)) => longest_start_key(txn),
-        Some(Request::RequestPut(_)) | None => 0,
+        Some(Request::RequestPut(_) | Request::RequestAdd(_) | Request::RequestRenew(_)) | None => {
+            0
+        }
     });
     starts.chain(request.compare.iter().map(|compare| compare.key.len())).max().unwrap_or(0)
 }
@@ -146,7 +152,18 @@ fn check_put(request: &PutRequest) -> Result<(), StoreError> {
     if request.ignore_lease && request.lease != 0 {
         return Err(StoreError::LeaseProvided);
     }
-    Ok(())
+    if request.ttl.is_some() && (request.lease != 0 || request.ignore_lease) {
+        return Err(StoreError::TtlWithLease);
+    }
+    if request.version.is_some_and(|version| !(1..=MAX_PUT_VERSION).contains(&version)) {
+        return Err(StoreError::InvalidVersion);
+    }
+    check_ttl(request.ttl, Lease::MAX_TTL_S)?;
+    check_ttl(request.remaining_ttl, request.ttl.unwrap_or(0))
+}
+
+fn check_ttl(ttl_s: Option<i64>, max_s: i64) -> Result<(), StoreError> {
+    ttl_s.is_none_or(|ttl_s| (1..=max_s).contains(&ttl_s)).ok_or(StoreError::InvalidTtl)
 }
 
 /// Validates each operation, and the length of each list against `max_per_list`. `remaining` is the
@@ -169,6 +186,10 @@ fn check_operations(
         match request.as_ref().ok_or(StoreError::KeyNotFound)? {
             Request::RequestRange(range) => check_range(range)?,
             Request::RequestPut(put) => check_put(put)?,
+            Request::RequestAdd(add) => {
+                check_key(&add.key).and(check_ttl(add.ttl, Lease::MAX_TTL_S))?
+            }
+            Request::RequestRenew(renew) => check_key(&renew.key)?,
             Request::RequestDeleteRange(delete) => check_start(&delete.key)?,
             Request::RequestTxn(txn) => check_operations(txn, max_per_list, remaining)?,
         }
@@ -250,7 +271,10 @@ impl WriteSet {
 
         for RequestOp { request } in operations {
             let is_valid = match request {
-                Some(Request::RequestPut(PutRequest { key, .. })) => {
+                Some(
+                    Request::RequestPut(PutRequest { key, .. })
+                    | Request::RequestAdd(AddRequest { key, .. }),
+                ) => {
                     direct.puts.extend(has_nested.then(|| key.clone()));
                     !all.is_deleted(key) && all.puts.insert(key.clone())
                 }
@@ -277,7 +301,7 @@ impl WriteSet {
                     all.extend(nested);
                     is_valid
                 }
-                Some(Request::RequestRange(_)) | None => true,
+                Some(Request::RequestRange(_) | Request::RequestRenew(_)) | None => true,
             };
             if !is_valid {
                 return Err(StoreError::DuplicateKey);

@@ -8,7 +8,7 @@
 //!
 //!  kind 1  sets a key            kind 4  compacts: the value is a revision, u64
 //!  kind 2  deletes a key         kind 5  upgrades: the value is a format, u8
-//!  kind 3  a transaction: the value is an `etcdserverpb.TxnRequest`
+//!  kind 3  a transaction: the value is a `mokv.v1.TxnRequest`, which extends that of etcd
 //!
 //!  The values of lease commands are 64-bit numbers:
 //!  kind 6  grants: id, seconds   kind 8  renews: any number of ids

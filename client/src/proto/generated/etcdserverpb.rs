@@ -224,31 +224,6 @@ impl ::prost::Name for RangeStreamResponse {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PutRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub value: ::prost::bytes::Bytes,
-    #[prost(int64, tag = "3")]
-    pub lease: i64,
-    #[prost(bool, tag = "4")]
-    pub prev_kv: bool,
-    #[prost(bool, tag = "5")]
-    pub ignore_value: bool,
-    #[prost(bool, tag = "6")]
-    pub ignore_lease: bool,
-}
-impl ::prost::Name for PutRequest {
-    const NAME: &'static str = "PutRequest";
-    const PACKAGE: &'static str = "etcdserverpb";
-    fn full_name() -> ::prost::alloc::string::String {
-        "etcdserverpb.PutRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/etcdserverpb.PutRequest".into()
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
@@ -301,228 +276,6 @@ impl ::prost::Name for DeleteRangeResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/etcdserverpb.DeleteRangeResponse".into()
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RequestOp {
-    #[prost(oneof = "request_op::Request", tags = "1, 2, 3, 4")]
-    pub request: ::core::option::Option<request_op::Request>,
-}
-/// Nested message and enum types in `RequestOp`.
-pub mod request_op {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Request {
-        #[prost(message, tag = "1")]
-        RequestRange(super::RangeRequest),
-        #[prost(message, tag = "2")]
-        RequestPut(super::PutRequest),
-        #[prost(message, tag = "3")]
-        RequestDeleteRange(super::DeleteRangeRequest),
-        #[prost(message, tag = "4")]
-        RequestTxn(super::TxnRequest),
-    }
-}
-impl ::prost::Name for RequestOp {
-    const NAME: &'static str = "RequestOp";
-    const PACKAGE: &'static str = "etcdserverpb";
-    fn full_name() -> ::prost::alloc::string::String {
-        "etcdserverpb.RequestOp".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/etcdserverpb.RequestOp".into()
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ResponseOp {
-    #[prost(oneof = "response_op::Response", tags = "1, 2, 3, 4")]
-    pub response: ::core::option::Option<response_op::Response>,
-}
-/// Nested message and enum types in `ResponseOp`.
-pub mod response_op {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Response {
-        #[prost(message, tag = "1")]
-        ResponseRange(super::RangeResponse),
-        #[prost(message, tag = "2")]
-        ResponsePut(super::PutResponse),
-        #[prost(message, tag = "3")]
-        ResponseDeleteRange(super::DeleteRangeResponse),
-        #[prost(message, tag = "4")]
-        ResponseTxn(super::TxnResponse),
-    }
-}
-impl ::prost::Name for ResponseOp {
-    const NAME: &'static str = "ResponseOp";
-    const PACKAGE: &'static str = "etcdserverpb";
-    fn full_name() -> ::prost::alloc::string::String {
-        "etcdserverpb.ResponseOp".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/etcdserverpb.ResponseOp".into()
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Compare {
-    #[prost(enumeration = "compare::CompareResult", tag = "1")]
-    pub result: i32,
-    #[prost(enumeration = "compare::CompareTarget", tag = "2")]
-    pub target: i32,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "64")]
-    pub range_end: ::prost::bytes::Bytes,
-    #[prost(oneof = "compare::TargetUnion", tags = "4, 5, 6, 7, 8")]
-    pub target_union: ::core::option::Option<compare::TargetUnion>,
-}
-/// Nested message and enum types in `Compare`.
-pub mod compare {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum CompareResult {
-        Equal = 0,
-        Greater = 1,
-        Less = 2,
-        NotEqual = 3,
-    }
-    impl CompareResult {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Equal => "EQUAL",
-                Self::Greater => "GREATER",
-                Self::Less => "LESS",
-                Self::NotEqual => "NOT_EQUAL",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "EQUAL" => Some(Self::Equal),
-                "GREATER" => Some(Self::Greater),
-                "LESS" => Some(Self::Less),
-                "NOT_EQUAL" => Some(Self::NotEqual),
-                _ => None,
-            }
-        }
-    }
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum CompareTarget {
-        Version = 0,
-        Create = 1,
-        Mod = 2,
-        Value = 3,
-        Lease = 4,
-    }
-    impl CompareTarget {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Version => "VERSION",
-                Self::Create => "CREATE",
-                Self::Mod => "MOD",
-                Self::Value => "VALUE",
-                Self::Lease => "LEASE",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "VERSION" => Some(Self::Version),
-                "CREATE" => Some(Self::Create),
-                "MOD" => Some(Self::Mod),
-                "VALUE" => Some(Self::Value),
-                "LEASE" => Some(Self::Lease),
-                _ => None,
-            }
-        }
-    }
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum TargetUnion {
-        #[prost(int64, tag = "4")]
-        Version(i64),
-        #[prost(int64, tag = "5")]
-        CreateRevision(i64),
-        #[prost(int64, tag = "6")]
-        ModRevision(i64),
-        #[prost(bytes, tag = "7")]
-        Value(::prost::bytes::Bytes),
-        #[prost(int64, tag = "8")]
-        Lease(i64),
-    }
-}
-impl ::prost::Name for Compare {
-    const NAME: &'static str = "Compare";
-    const PACKAGE: &'static str = "etcdserverpb";
-    fn full_name() -> ::prost::alloc::string::String {
-        "etcdserverpb.Compare".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/etcdserverpb.Compare".into()
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TxnRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub compare: ::prost::alloc::vec::Vec<Compare>,
-    #[prost(message, repeated, tag = "2")]
-    pub success: ::prost::alloc::vec::Vec<RequestOp>,
-    #[prost(message, repeated, tag = "3")]
-    pub failure: ::prost::alloc::vec::Vec<RequestOp>,
-}
-impl ::prost::Name for TxnRequest {
-    const NAME: &'static str = "TxnRequest";
-    const PACKAGE: &'static str = "etcdserverpb";
-    fn full_name() -> ::prost::alloc::string::String {
-        "etcdserverpb.TxnRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/etcdserverpb.TxnRequest".into()
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TxnResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    #[prost(bool, tag = "2")]
-    pub succeeded: bool,
-    #[prost(message, repeated, tag = "3")]
-    pub responses: ::prost::alloc::vec::Vec<ResponseOp>,
-}
-impl ::prost::Name for TxnResponse {
-    const NAME: &'static str = "TxnResponse";
-    const PACKAGE: &'static str = "etcdserverpb";
-    fn full_name() -> ::prost::alloc::string::String {
-        "etcdserverpb.TxnResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/etcdserverpb.TxnResponse".into()
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1529,7 +1282,7 @@ pub mod kv_client {
         }
         pub async fn put(
             &mut self,
-            request: impl tonic::IntoRequest<super::PutRequest>,
+            request: impl tonic::IntoRequest<crate::proto::mokv::v1::PutRequest>,
         ) -> std::result::Result<tonic::Response<super::PutResponse>, tonic::Status> {
             self.inner
                 .ready()
@@ -1572,8 +1325,11 @@ pub mod kv_client {
         /// Compares, and then does one of two lists of operations, at one revision.
         pub async fn txn(
             &mut self,
-            request: impl tonic::IntoRequest<super::TxnRequest>,
-        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
+            request: impl tonic::IntoRequest<crate::proto::mokv::v1::TxnRequest>,
+        ) -> std::result::Result<
+            tonic::Response<crate::proto::mokv::v1::TxnResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -1647,7 +1403,7 @@ pub mod kv_server {
         >;
         async fn put(
             &self,
-            request: tonic::Request<super::PutRequest>,
+            request: tonic::Request<crate::proto::mokv::v1::PutRequest>,
         ) -> std::result::Result<tonic::Response<super::PutResponse>, tonic::Status>;
         async fn delete_range(
             &self,
@@ -1659,8 +1415,11 @@ pub mod kv_server {
         /// Compares, and then does one of two lists of operations, at one revision.
         async fn txn(
             &self,
-            request: tonic::Request<super::TxnRequest>,
-        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
+            request: tonic::Request<crate::proto::mokv::v1::TxnRequest>,
+        ) -> std::result::Result<
+            tonic::Response<crate::proto::mokv::v1::TxnResponse>,
+            tonic::Status,
+        >;
         /// Forgets what was overwritten before a revision.
         async fn compact(
             &self,
@@ -1838,7 +1597,9 @@ pub mod kv_server {
                 "/etcdserverpb.KV/Put" => {
                     #[allow(non_camel_case_types)]
                     struct PutSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::PutRequest>
+                    impl<
+                        T: Kv,
+                    > tonic::server::UnaryService<crate::proto::mokv::v1::PutRequest>
                     for PutSvc<T> {
                         type Response = super::PutResponse;
                         type Future = BoxFuture<
@@ -1847,7 +1608,7 @@ pub mod kv_server {
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::PutRequest>,
+                            request: tonic::Request<crate::proto::mokv::v1::PutRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -1924,16 +1685,18 @@ pub mod kv_server {
                 "/etcdserverpb.KV/Txn" => {
                     #[allow(non_camel_case_types)]
                     struct TxnSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::TxnRequest>
+                    impl<
+                        T: Kv,
+                    > tonic::server::UnaryService<crate::proto::mokv::v1::TxnRequest>
                     for TxnSvc<T> {
-                        type Response = super::TxnResponse;
+                        type Response = crate::proto::mokv::v1::TxnResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::TxnRequest>,
+                            request: tonic::Request<crate::proto::mokv::v1::TxnRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6361,3 +6124,12 @@ pub mod auth_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+pub use crate::proto::mokv::v1::Compare;
+pub use crate::proto::mokv::v1::PutRequest;
+pub use crate::proto::mokv::v1::RequestOp;
+pub use crate::proto::mokv::v1::ResponseOp;
+pub use crate::proto::mokv::v1::TxnRequest;
+pub use crate::proto::mokv::v1::TxnResponse;
+pub use crate::proto::mokv::v1::compare;
+pub use crate::proto::mokv::v1::request_op;
+pub use crate::proto::mokv::v1::response_op;

@@ -2114,6 +2114,780 @@ pub mod admin_server {
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub compare: ::prost::alloc::vec::Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    pub success: ::prost::alloc::vec::Vec<RequestOp>,
+    #[prost(message, repeated, tag = "3")]
+    pub failure: ::prost::alloc::vec::Vec<RequestOp>,
+}
+impl ::prost::Name for TxnRequest {
+    const NAME: &'static str = "TxnRequest";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.TxnRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.TxnRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    #[prost(bool, tag = "2")]
+    pub succeeded: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub responses: ::prost::alloc::vec::Vec<ResponseOp>,
+}
+impl ::prost::Name for TxnResponse {
+    const NAME: &'static str = "TxnResponse";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.TxnResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.TxnResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Compare {
+    #[prost(enumeration = "compare::CompareResult", tag = "1")]
+    pub result: i32,
+    /// Ignored if `number` is set.
+    #[prost(enumeration = "compare::CompareTarget", tag = "2")]
+    pub target: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "64")]
+    pub range_end: ::prost::bytes::Bytes,
+    #[prost(oneof = "compare::TargetUnion", tags = "4, 5, 6, 7, 8, 100")]
+    pub target_union: ::core::option::Option<compare::TargetUnion>,
+}
+/// Nested message and enum types in `Compare`.
+pub mod compare {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum CompareResult {
+        Equal = 0,
+        Greater = 1,
+        Less = 2,
+        NotEqual = 3,
+    }
+    impl CompareResult {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Equal => "EQUAL",
+                Self::Greater => "GREATER",
+                Self::Less => "LESS",
+                Self::NotEqual => "NOT_EQUAL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "EQUAL" => Some(Self::Equal),
+                "GREATER" => Some(Self::Greater),
+                "LESS" => Some(Self::Less),
+                "NOT_EQUAL" => Some(Self::NotEqual),
+                _ => None,
+            }
+        }
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum CompareTarget {
+        Version = 0,
+        Create = 1,
+        Mod = 2,
+        Value = 3,
+        Lease = 4,
+    }
+    impl CompareTarget {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Version => "VERSION",
+                Self::Create => "CREATE",
+                Self::Mod => "MOD",
+                Self::Value => "VALUE",
+                Self::Lease => "LEASE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "VERSION" => Some(Self::Version),
+                "CREATE" => Some(Self::Create),
+                "MOD" => Some(Self::Mod),
+                "VALUE" => Some(Self::Value),
+                "LEASE" => Some(Self::Lease),
+                _ => None,
+            }
+        }
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum TargetUnion {
+        #[prost(int64, tag = "4")]
+        Version(i64),
+        #[prost(int64, tag = "5")]
+        CreateRevision(i64),
+        #[prost(int64, tag = "6")]
+        ModRevision(i64),
+        #[prost(bytes, tag = "7")]
+        Value(::prost::bytes::Bytes),
+        #[prost(int64, tag = "8")]
+        Lease(i64),
+        /// Compares the value as a number, which `AddRequest` defines. Any other value fails the transaction.
+        #[prost(sint64, tag = "100")]
+        Number(i64),
+    }
+}
+impl ::prost::Name for Compare {
+    const NAME: &'static str = "Compare";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.Compare".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.Compare".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RequestOp {
+    #[prost(oneof = "request_op::Request", tags = "1, 2, 3, 4, 100, 101")]
+    pub request: ::core::option::Option<request_op::Request>,
+}
+/// Nested message and enum types in `RequestOp`.
+pub mod request_op {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Request {
+        #[prost(message, tag = "1")]
+        RequestRange(super::super::super::etcdserverpb::RangeRequest),
+        #[prost(message, tag = "2")]
+        RequestPut(super::PutRequest),
+        #[prost(message, tag = "3")]
+        RequestDeleteRange(super::super::super::etcdserverpb::DeleteRangeRequest),
+        #[prost(message, tag = "4")]
+        RequestTxn(super::TxnRequest),
+        #[prost(message, tag = "100")]
+        RequestAdd(super::AddRequest),
+        #[prost(message, tag = "101")]
+        RequestRenew(super::RenewRequest),
+    }
+}
+impl ::prost::Name for RequestOp {
+    const NAME: &'static str = "RequestOp";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.RequestOp".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.RequestOp".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResponseOp {
+    #[prost(oneof = "response_op::Response", tags = "1, 2, 3, 4, 100, 101")]
+    pub response: ::core::option::Option<response_op::Response>,
+}
+/// Nested message and enum types in `ResponseOp`.
+pub mod response_op {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Response {
+        #[prost(message, tag = "1")]
+        ResponseRange(super::super::super::etcdserverpb::RangeResponse),
+        #[prost(message, tag = "2")]
+        ResponsePut(super::super::super::etcdserverpb::PutResponse),
+        #[prost(message, tag = "3")]
+        ResponseDeleteRange(super::super::super::etcdserverpb::DeleteRangeResponse),
+        #[prost(message, tag = "4")]
+        ResponseTxn(super::TxnResponse),
+        #[prost(message, tag = "100")]
+        ResponseAdd(super::AddResponse),
+        #[prost(message, tag = "101")]
+        ResponseRenew(super::RenewResponse),
+    }
+}
+impl ::prost::Name for ResponseOp {
+    const NAME: &'static str = "ResponseOp";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.ResponseOp".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.ResponseOp".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(int64, tag = "3")]
+    pub lease: i64,
+    #[prost(bool, tag = "4")]
+    pub prev_kv: bool,
+    #[prost(bool, tag = "5")]
+    pub ignore_value: bool,
+    #[prost(bool, tag = "6")]
+    pub ignore_lease: bool,
+    /// The key expires after this many seconds, from 1 to 9,000,000,000, unless it is put again or renewed. It gets a
+    /// lease of its own, so `lease` and `ignore_lease` must not be set.
+    #[prost(int64, optional, tag = "100")]
+    pub ttl: ::core::option::Option<i64>,
+    /// The seconds until the key expires if it is not renewed, from 1 to `ttl`. The default is `ttl`. This lets a copy of
+    /// a key expire when the original does.
+    #[prost(int64, optional, tag = "101")]
+    pub remaining_ttl: ::core::option::Option<i64>,
+    /// Sets the key's version, from 1 to 2^62, instead of incrementing it.
+    #[prost(int64, optional, tag = "102")]
+    pub version: ::core::option::Option<i64>,
+}
+impl ::prost::Name for PutRequest {
+    const NAME: &'static str = "PutRequest";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.PutRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.PutRequest".into()
+    }
+}
+/// Adds to a number, which is a value with a signed 64-bit decimal integer and optional white space around it. A missing
+/// key counts as 0. Any other value, or an overflow, fails the whole transaction.
+///
+/// An add counts as a put of its key, and also needs permission to read it. The key keeps its lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(sint64, tag = "2")]
+    pub amount: i64,
+    /// Applies as in `PutRequest`, but only if the add creates the key.
+    #[prost(int64, optional, tag = "3")]
+    pub ttl: ::core::option::Option<i64>,
+}
+impl ::prost::Name for AddRequest {
+    const NAME: &'static str = "AddRequest";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.AddRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.AddRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The new value of the key.
+    #[prost(sint64, tag = "2")]
+    pub sum: i64,
+}
+impl ::prost::Name for AddResponse {
+    const NAME: &'static str = "AddResponse";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.AddResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.AddResponse".into()
+    }
+}
+/// Restarts the time to live of a key's lease. It takes no revision, and works in a full store. It needs permission to
+/// write all keys of the lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for RenewRequest {
+    const NAME: &'static str = "RenewRequest";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.RenewRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.RenewRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// False if the key does not exist.
+    #[prost(bool, tag = "2")]
+    pub exists: bool,
+    /// The seconds that the key now has left, or 0 if it does not exist or has no lease.
+    #[prost(int64, tag = "3")]
+    pub ttl: i64,
+}
+impl ::prost::Name for RenewResponse {
+    const NAME: &'static str = "RenewResponse";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.RenewResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.RenewResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTtlsRequest {
+    /// At most 10,000.
+    #[prost(sfixed64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<i64>,
+}
+impl ::prost::Name for LeaseTtlsRequest {
+    const NAME: &'static str = "LeaseTtlsRequest";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.LeaseTtlsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.LeaseTtlsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LeaseTtlsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// One for each id, in the same order.
+    #[prost(message, repeated, tag = "2")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseTtl>,
+}
+impl ::prost::Name for LeaseTtlsResponse {
+    const NAME: &'static str = "LeaseTtlsResponse";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.LeaseTtlsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.LeaseTtlsResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTtl {
+    /// The time to live after a renewal, in seconds, or 0 if the lease does not exist.
+    #[prost(int64, tag = "1")]
+    pub granted_ttl: i64,
+    /// The remaining time, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+    /// True if a put or an add with a `ttl` has created the lease, and no other key has used it.
+    #[prost(bool, tag = "3")]
+    pub belongs_to_key: bool,
+}
+impl ::prost::Name for LeaseTtl {
+    const NAME: &'static str = "LeaseTtl";
+    const PACKAGE: &'static str = "mokv.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mokv.v1.LeaseTtl".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mokv.v1.LeaseTtl".into()
+    }
+}
+/// Generated client implementations.
+pub mod kv_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct KvClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl KvClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> KvClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> KvClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            KvClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Runs a transaction as `etcdserverpb.KV.Txn` does, with the same limits and errors. The extensions need store
+        /// format 6, and fail with FAILED_PRECONDITION until the upgrade is finalized.
+        pub async fn txn(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mokv.v1.KV/Txn");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mokv.v1.KV", "Txn"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Looks up many leases at once, linearizably.
+        pub async fn lease_ttls(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LeaseTtlsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LeaseTtlsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mokv.v1.KV/LeaseTtls");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mokv.v1.KV", "LeaseTtls"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(test)]
+pub mod kv_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with KvServer.
+    #[async_trait]
+    pub trait Kv: std::marker::Send + std::marker::Sync + 'static {
+        /// Runs a transaction as `etcdserverpb.KV.Txn` does, with the same limits and errors. The extensions need store
+        /// format 6, and fail with FAILED_PRECONDITION until the upgrade is finalized.
+        async fn txn(
+            &self,
+            request: tonic::Request<super::TxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
+        /// Looks up many leases at once, linearizably.
+        async fn lease_ttls(
+            &self,
+            request: tonic::Request<super::LeaseTtlsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LeaseTtlsResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct KvServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> KvServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for KvServer<T>
+    where
+        T: Kv,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/mokv.v1.KV/Txn" => {
+                    #[allow(non_camel_case_types)]
+                    struct TxnSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::TxnRequest>
+                    for TxnSvc<T> {
+                        type Response = super::TxnResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TxnRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::txn(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TxnSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mokv.v1.KV/LeaseTtls" => {
+                    #[allow(non_camel_case_types)]
+                    struct LeaseTtlsSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::LeaseTtlsRequest>
+                    for LeaseTtlsSvc<T> {
+                        type Response = super::LeaseTtlsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LeaseTtlsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::lease_ttls(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LeaseTtlsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for KvServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "mokv.v1.KV";
+    impl<T> tonic::server::NamedService for KvServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineRequest {
     #[prost(message, repeated, tag = "1")]
     pub calls: ::prost::alloc::vec::Vec<PipelineCall>,
@@ -2136,7 +2910,7 @@ pub struct PipelineCall {
     /// Counts from the time at which the server begins the call. 0 means no deadline.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    #[prost(oneof = "pipeline_call::Request", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "pipeline_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub request: ::core::option::Option<pipeline_call::Request>,
 }
 /// Nested message and enum types in `PipelineCall`.
@@ -2152,11 +2926,14 @@ pub mod pipeline_call {
         #[prost(message, tag = "6")]
         Range(super::super::super::etcdserverpb::RangeRequest),
         #[prost(message, tag = "7")]
-        Put(super::super::super::etcdserverpb::PutRequest),
+        Put(crate::proto::mokv::v1::PutRequest),
         #[prost(message, tag = "8")]
         DeleteRange(super::super::super::etcdserverpb::DeleteRangeRequest),
         #[prost(message, tag = "9")]
-        Txn(super::super::super::etcdserverpb::TxnRequest),
+        Txn(crate::proto::mokv::v1::TxnRequest),
+        /// A call of `mokv.v1.KV.Txn`.
+        #[prost(message, tag = "10")]
+        ExtendedTxn(super::TxnRequest),
     }
 }
 impl ::prost::Name for PipelineCall {
@@ -2194,7 +2971,7 @@ impl ::prost::Name for PipelineResponse {
 pub struct PipelineResult {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "pipeline_result::Response", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "pipeline_result::Response", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub response: ::core::option::Option<pipeline_result::Response>,
 }
 /// Nested message and enum types in `PipelineResult`.
@@ -2217,7 +2994,9 @@ pub mod pipeline_result {
         #[prost(message, tag = "8")]
         DeleteRange(super::super::super::etcdserverpb::DeleteRangeResponse),
         #[prost(message, tag = "9")]
-        Txn(super::super::super::etcdserverpb::TxnResponse),
+        Txn(crate::proto::mokv::v1::TxnResponse),
+        #[prost(message, tag = "10")]
+        ExtendedTxn(super::TxnResponse),
     }
 }
 impl ::prost::Name for PipelineResult {

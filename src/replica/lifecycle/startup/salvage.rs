@@ -187,7 +187,8 @@ impl SalvageRepairs {
         // The lease's real time to live is unknown, and may be longer than the placeholder's. So
         // give it unlimited time while the log is replayed. `finish` renews it, which starts its
         // countdown.
-        store.load_leases(&[Lease { id, ttl_s: PLACEHOLDER_TTL_S, left_ms: Some(u64::MAX) }]);
+        store
+            .load_leases(&[Lease { left_ms: Some(u64::MAX), ..Lease::new(id, PLACEHOLDER_TTL_S) }]);
         self.placeholder_leases.push(id);
     }
 }
@@ -291,7 +292,7 @@ mod tests {
             [Command::Upgrade(StoreFormat::LATEST), grant(7, 60), put("a", 7), revoke, put("b", 7)];
         for lost in [0, 1, 2] {
             let (store, findings) = salvage(&log, lost);
-            assert_eq!((store.len(), store.leases().len(), findings), (0, 0, vec![]), "{lost}");
+            assert_eq!((store.len(), store.lease_count(), findings), (0, 0, vec![]), "{lost}");
         }
     }
 
@@ -333,7 +334,7 @@ mod tests {
             salvaged.load(SnapshotPart::Items(vec![item.clone()]));
             salvaged.loaded(is_whole);
             let (state, findings) = salvaged.finish();
-            assert_eq!((state.store.leases().len(), findings.len()), (leases, leases));
+            assert_eq!((state.store.lease_count(), findings.len()), (leases, leases));
         }
     }
 }

@@ -1,0 +1,119 @@
+//! Gives keys a TTL. Such a key has a *key lease*, which its put creates and no other key shares.
+//!
+//! ```text
+//!                    delete, or put without this lease            compaction of that revision
+//!   put with TTL ──> key lease ─────────────────────> orphaned ──────────────────────────────> dropped
+//!                      │   ^──────── same key ──────────┘ │
+//!                      └── another key ──> ordinary <─────┘
+//! ```
+//!
+//! A key lease expires, and can be renewed and revoked, like any other. It does not count toward
+//! the limits on leases, because quotas and the memory limit already bound its key.
+//!
+//! An *orphaned* lease is part of the history. While the key's old version can be read, the command
+//! `mokv undo` can restore it with this lease, and the archiver can look up its TTL.
+
+use super::table::{AttachedKeys, KEY_LEASE_BYTES, LeaseTable, RENEWED};
+use crate::store::{ApplyOutcome, CommandEffect, PausedCommand, Store, StoreError};
+use crate::types::{Lease, LeaseKind, Revision};
+
+/// The TTL that a put gives its key.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::store) struct KeyTtl {
+    pub(in crate::store) ttl_s: u64,
+    /// The part of the TTL that counts as already passed, until the first renewal.
+    pub(in crate::store) spent_s: u64,
+}
+
+impl Store {
+    /// Returns the lease for a put with a TTL at revision `at`. `current` is the lease that the key
+    /// has, or 0. That lease is renewed and reused if it is the key's own and has the same TTL.
+    pub(in crate::store) fn lease_for_ttl(
+        &mut self,
+        current: i64,
+        ttl: KeyTtl,
+        at: Revision,
+    ) -> i64 {
+        let KeyTtl { ttl_s, spent_s } = ttl;
+        let leases = &mut self.leases;
+        self.work.charge(1);
+        leases.shortest_new_ttl_s = Some(leases.shortest_new_ttl_s.unwrap_or(ttl_s).min(ttl_s));
+
+        // A lease never changes its TTL, because archives record one TTL for each id.
+        let record = (current != 0).then(|| leases.by_id.get(current)).flatten();
+        if record.is_some_and(|record| record.keys.own().is_some() && record.ttl_s == ttl_s) {
+            leases.reschedule(current, RENEWED - spent_s);
+            return current;
+        }
+
+        // Continue after the leases that this transaction has created, and skip ids that clients
+        // have chosen for their own leases.
+        let first = Lease::first_id_at(at);
+        let mut id = self.last_created_lease.map_or(first, |last| last.wrapping_add(1));
+        while leases.is_taken(id) {
+            self.work.charge(1);
+            id = id.wrapping_add(1);
+        }
+        self.last_created_lease = Some(id);
+
+        // The id of a key lease states its revision, so if those ids are used up, the key gets an
+        // ordinary lease.
+        let has_own_id = Lease::created_at(id) == Some(at);
+        let kind = if has_own_id { LeaseKind::Key } else { LeaseKind::Ordinary };
+        leases.insert(Lease { spent_s, kind, ..Lease::new(id, ttl_s) });
+        id
+    }
+
+    /// Restarts the TTL of a lease. Returns that TTL, or `None` if there is no such lease.
+    pub(in crate::store) fn renew_lease(&mut self, id: i64) -> Option<u64> {
+        self.leases.reschedule(id, RENEWED)
+    }
+
+    /// Returns the shortest TTL that a put has given its key since the last tick, in seconds.
+    #[must_use]
+    pub fn shortest_new_ttl_s(&self) -> Option<u64> {
+        self.leases.shortest_new_ttl_s
+    }
+
+    /// Changes the leases, and adds the memory of those that become orphaned to the history.
+    #[inline]
+    pub(super) fn change_leases(&mut self, change: impl FnOnce(&mut LeaseTable)) {
+        let before = self.leases.orphans.len();
+        change(&mut self.leases);
+        self.retention.add_history((self.leases.orphans.len() - before) * KEY_LEASE_BYTES);
+    }
+
+    /// Drops the leases that were orphaned up to `revision`, and then finishes the compaction of
+    /// that revision with `result`. Like [`Store::begin`], it returns `None` if it paused.
+    ///
+    /// A member that is short of memory at start-up compacts ahead of the log. So the leases are
+    /// dropped here, even if the command finds its revision compacted already, and nowhere else.
+    pub(in crate::store) fn drop_orphans(
+        &mut self,
+        revision: Revision,
+        result: Result<CommandEffect, StoreError>,
+        pause_at: u64,
+    ) -> Option<ApplyOutcome> {
+        self.work.charge(1);
+        while let Some((orphaned_at, id)) = self.leases.orphans.first_key()
+            && orphaned_at <= revision
+            && result != Err(StoreError::FutureRevision)
+        {
+            self.leases.orphans.remove((orphaned_at, id));
+            self.retention.history_bytes -= KEY_LEASE_BYTES;
+            if let Some(record) = self.leases.by_id.get(id)
+                && let AttachedKeys::Orphaned { revision: lost_at, .. } = record.keys
+                && lost_at == orphaned_at
+            {
+                self.leases.remove(id);
+            }
+
+            self.work.charge(2);
+            if self.work() >= pause_at {
+                self.paused = Some(PausedCommand::Compaction { revision, result });
+                return None;
+            }
+        }
+        Some(self.finish(result))
+    }
+}
