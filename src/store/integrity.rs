@@ -15,7 +15,7 @@
 
 use super::work_meter::COMPARED_BYTES_PER_UNIT;
 use super::{StateHash, Store, Version, ViewPage};
-use crate::types::{Lease, SnapshotSection, checksum_of};
+use crate::types::{SnapshotSection, checksum_of};
 
 impl Store {
     /// Returns whether a checksum mismatch was found. The corruption may have changed the outcome

@@ -109,21 +109,20 @@ impl<R> StoreApplier<R> {
     /// leases. A tick is due if a lease has run out, if a renewed lease waits for a tick to start
     /// its new TTL, or if the last tick is `CHECKPOINT_MS` old.
     fn is_tick_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
-        // The leases are ordered by expiry, so only the first and the last matter. The first
-        // expires soonest. A lease that was just granted or renewed sorts last, and has no
-        // `left_ms` until the next entry that advances lease time starts its TTL.
-        let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
-        let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
+        if self.store.lease_count() == 0 {
+            return false;
+        }
         let elapsed_ms = self.lease_clock.elapsed_ms;
 
-        if let Some(left_ms) = first.left_ms.filter(|left_ms| *left_ms <= elapsed_ms) {
+        if let Some(left_ms) = self.store.next_expiry_ms().filter(|left_ms| *left_ms <= elapsed_ms)
+        {
             let grace_ms = GRACE_MS.max(2 * cx.raft.timing().settle_ms());
             return left_ms < elapsed_ms && now_ms >= cx.leadership.since_ms + grace_ms;
         }
 
         let short_ms = self.store.shortest_new_ttl_s().map(|ttl_s| ttl_s * TICK_MS_PER_TTL_S);
         let renewal_ms = short_ms.map_or(RENEWAL_TICK_MS, |short_ms| short_ms.min(RENEWAL_TICK_MS));
-        elapsed_ms >= if last.left_ms.is_none() { renewal_ms } else { CHECKPOINT_MS }
+        elapsed_ms >= if self.store.has_renewed_leases() { renewal_ms } else { CHECKPOINT_MS }
     }
 }
 

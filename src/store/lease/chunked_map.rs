@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// The size at which a chunk is split in two.
 const MAX_CHUNK_BYTES: usize = 8 << 10;
+/// A search in a chunk first looks at one entry in this many.
+const STRIDE: usize = 12;
 
 /// An ordered map with copy-on-write chunks.
 #[derive(Clone, Debug)]
@@ -53,7 +55,7 @@ impl<K: Copy + Ord, V: Clone> ChunkedMap<K, V> {
         self.chunks.front().map(|chunk| chunk.entries[0].0)
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &(K, V)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(K, V)> {
         self.chunks.iter().flat_map(|chunk| chunk.entries.iter())
     }
 
@@ -126,8 +128,8 @@ impl<K: Copy + Ord, V: Clone> ChunkedMap<K, V> {
         Some(entries)
     }
 
-    /// Returns the index of the chunk that `key` belongs in, and the result of a binary search in
-    /// that chunk.
+    /// Returns the index of the chunk that `key` belongs in, and its position in that chunk, as
+    /// a binary search reports it.
     fn search(&self, key: K) -> (usize, Result<usize, usize>) {
         let Some(last) = self.chunks.back() else { return (0, Err(0)) };
         // New leases have the highest ids and expiry times, so try the last chunk first.
@@ -136,7 +138,17 @@ impl<K: Copy + Ord, V: Clone> ChunkedMap<K, V> {
         } else {
             self.chunks.partition_point(|chunk| chunk.start <= key).saturating_sub(1)
         };
-        (chunk, self.chunks[chunk].entries.binary_search_by(|(other, _)| other.cmp(&key)))
+
+        // The chunk is probably not in the cache. A binary search would wait for one cache miss
+        // after another, but the loads of these two scans overlap.
+        let entries = &self.chunks[chunk].entries[..];
+        let is_before = |(other, _): &&(K, V)| *other < key;
+        let start = entries.iter().skip(STRIDE).step_by(STRIDE).filter(is_before).count() * STRIDE;
+        let at = start + entries[start..].iter().take(STRIDE).filter(is_before).count();
+        (
+            chunk,
+            if entries.get(at).is_some_and(|(other, _)| *other == key) { Ok(at) } else { Err(at) },
+        )
     }
 }
 

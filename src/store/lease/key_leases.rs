@@ -13,7 +13,7 @@
 //! An *orphaned* lease is part of the history. While the key's old version can be read, the command
 //! `mokv undo` can restore it with this lease, and the archiver can look up its TTL.
 
-use super::table::{AttachedKeys, KEY_LEASE_BYTES, LeaseTable, RENEWED};
+use super::table::{AttachedKeys, KEY_LEASE_BYTES, LeaseEntry, LeaseTable, RENEWED};
 use crate::store::{ApplyOutcome, CommandEffect, PausedCommand, Store, StoreError};
 use crate::types::{Lease, LeaseKind, Revision};
 
@@ -40,9 +40,10 @@ impl Store {
         leases.shortest_new_ttl_s = Some(leases.shortest_new_ttl_s.unwrap_or(ttl_s).min(ttl_s));
 
         // A lease never changes its TTL, because archives record one TTL for each id.
-        let record = (current != 0).then(|| leases.by_id.get(current)).flatten();
-        if record.is_some_and(|record| record.keys.own().is_some() && record.ttl_s == ttl_s) {
-            leases.reschedule(current, RENEWED - spent_s);
+        let renewal = |record: &LeaseEntry| {
+            (record.keys.own().is_some() && record.ttl_s == ttl_s).then_some(RENEWED - spent_s)
+        };
+        if current != 0 && leases.reschedule_with(current, renewal).is_some() {
             return current;
         }
 

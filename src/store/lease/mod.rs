@@ -30,6 +30,8 @@ pub(super) mod lock_claims;
 pub(super) mod owners;
 pub(super) mod table;
 
+use std::cmp::Reverse;
+
 use super::txn::DELETE_STEP_KEYS;
 use super::{
     ApplyOutcome, CommandEffect, PausedCommand, StateHash, Store, StoreError, Version,
@@ -127,9 +129,22 @@ impl Store {
         empty * (LEASE_BYTES + owners.memory_bytes() / (empty + in_use).max(1))
     }
 
-    /// Returns the ids of all leases, ordered by expiry time.
-    pub fn lease_ids(&self) -> impl DoubleEndedIterator<Item = i64> {
-        self.leases.by_expiry.iter().map(|((_, id), ())| *id)
+    /// Returns the ids of all leases, in ascending order.
+    pub fn lease_ids(&self) -> impl Iterator<Item = i64> {
+        self.leases.by_id.iter().map(|(id, _)| *id)
+    }
+
+    /// Returns the lease time until a lease may expire, or `None` if no TTL is running.
+    #[must_use]
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        let (due_ms, _) = self.leases.by_expiry.first_key()?;
+        Some(due_ms.saturating_sub(self.leases.time_ms))
+    }
+
+    /// Returns whether a lease was granted or renewed since the last tick.
+    #[must_use]
+    pub fn has_renewed_leases(&self) -> bool {
+        !self.leases.renewed.is_empty()
     }
 
     /// Returns `elapsed_ms`, or a shorter time if a tick of that length would expire more than
@@ -137,8 +152,7 @@ impl Store {
     #[must_use]
     pub fn limit_tick(&self, elapsed_ms: u64, max_leases: usize) -> u64 {
         let LeaseTable { by_expiry, time_ms, .. } = &self.leases;
-        let left =
-            by_expiry.iter().map(|((expires_ms, _), ())| expires_ms.saturating_sub(*time_ms));
+        let left = by_expiry.iter().map(|((due_ms, _), ())| due_ms.saturating_sub(*time_ms));
         left.take_while(|left_ms| *left_ms < elapsed_ms).nth(max_leases).unwrap_or(elapsed_ms)
     }
 
@@ -242,6 +256,8 @@ impl Store {
             LeaseCommand::Tick(elapsed_ms) => {
                 self.leases.time_ms = self.leases.time_after(elapsed_ms);
                 self.leases.shortest_new_ttl_s = None;
+                // All members must start the TTLs in the same order, also after a snapshot.
+                self.leases.renewed.sort_unstable_by_key(|id| Reverse(*id));
                 return self.sweep_leases(LeaseSweep::Tick(0), pause_at);
             }
         };
@@ -259,15 +275,18 @@ impl Store {
         pause_at: u64,
     ) -> Option<ApplyOutcome> {
         while self.work() < pause_at {
-            if let Some((expires_ms, id)) = self.leases.by_expiry.first_key()
-                && expires_ms <= self.leases.time_ms
+            if let Some((due_ms, id)) = self.leases.by_expiry.first_key()
+                && due_ms <= self.leases.time_ms
             {
-                self.continue_revoke(id, DELETE_STEP_KEYS.min(self.work.remaining(pause_at)));
+                if self.leases.confirm_expiry(id) {
+                    self.continue_revoke(id, DELETE_STEP_KEYS.min(self.work.remaining(pause_at)));
+                }
             } else if let LeaseSweep::Tick(started) = &mut sweep
-                && self.start_next_ttl(started)
+                && let Some(id) = self.leases.renewed.pop()
             {
-                // More leases may be waiting for their TTL to start.
+                self.start_ttl(id, started);
             } else {
+                self.leases.renewed.shrink_to(GROUP_LEASES as usize);
                 let had_no_keys = matches!(sweep, LeaseSweep::Revoke(at) if at == self.revision);
                 return Some(self.finish(Ok(if had_no_keys {
                     CommandEffect::Unchanged
@@ -281,23 +300,19 @@ impl Store {
         None
     }
 
-    /// Sets the expiry time of one lease that was granted or renewed before the current tick.
-    /// `started` counts the key leases among them. Returns false if there is no such lease.
-    fn start_next_ttl(&mut self, started: &mut u64) -> bool {
-        let leases = &mut self.leases;
-        let next = leases.by_expiry.iter_from((LAST_TIME_MS + 1, i64::MIN)).next();
-        let Some(&((sentinel, id), ())) = next else { return false };
-
-        let time_ms = leases.time_ms;
-        leases.reschedule_with(id, |record| {
-            let mut left_ms = record.ttl_s.saturating_sub(RENEWED - sentinel).saturating_mul(1000);
+    /// Sets the expiry time of a lease that was granted or renewed before the current tick.
+    /// `started` counts the key leases among them.
+    fn start_ttl(&mut self, id: i64, started: &mut u64) {
+        let time_ms = self.leases.time_ms;
+        self.leases.reschedule_with(id, |record| {
+            let spent_s = (!record.is_running()).then(|| RENEWED - record.expires_ms)?;
+            let mut left_ms = record.ttl_s.saturating_sub(spent_s).saturating_mul(1000);
             if !matches!(record.keys, AttachedKeys::Ordinary(_)) {
                 left_ms = left_ms.saturating_add(*started / GROUP_LEASES * GROUP_DELAY_MS);
                 *started += 1;
             }
-            time_ms.saturating_add(left_ms).min(LAST_TIME_MS)
+            Some(time_ms.saturating_add(left_ms).min(LAST_TIME_MS))
         });
-        true
     }
 
     /// Deletes up to `max_keys` keys of lease `id`, which must be the first to expire. After its

@@ -2,6 +2,10 @@
 //!
 //! The keys of ordinary leases are in one sorted index. A *key lease* (`key_leases.rs`) holds its
 //! only key itself, which takes less memory and time.
+//!
+//! A session may be renewed with every request, so the renewal of a key lease leaves its entry in
+//! the index by expiry where it is. That entry is then *stale*, and is moved when it falls due. No
+//! entry is later than its lease's expiry time, so leases still end in the order of those times.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -26,9 +30,8 @@ pub(super) const REVOKED: u64 = 0;
 /// The memory of an ordinary lease: its entries in the indexes by id and by expiry, and the copy
 /// that a running snapshot may hold.
 pub const LEASE_BYTES: usize = 128;
-/// The memory of a key lease, counted in the same way. These leases are packed more densely,
-/// because their ids ascend.
-pub const KEY_LEASE_BYTES: usize = 112;
+/// The memory of a key lease, which includes the reference to its key.
+pub const KEY_LEASE_BYTES: usize = LEASE_BYTES;
 /// The memory of one entry in the index of keys attached to leases.
 const ATTACHED_BYTES: usize = 32;
 
@@ -37,9 +40,11 @@ pub(in crate::store) struct LeaseTable {
     /// The lease clock: the sum of all ticks. Its origin differs between members, so only
     /// differences are meaningful.
     pub(super) time_ms: u64,
-    pub(super) by_id: ChunkedMap<i64, LeaseRecord>,
-    /// The expiry time and the id of each lease, earliest first.
+    pub(super) by_id: ChunkedMap<i64, LeaseEntry>,
+    /// The [`due_ms`](LeaseEntry::due_ms) and the id of each lease that has one, earliest first.
     pub(super) by_expiry: ChunkedMap<(u64, i64), ()>,
+    /// The ids of the leases that were granted or renewed since the last tick. Some may have ended.
+    pub(super) renewed: Vec<i64>,
     /// The newest version of every key that has an ordinary or a missing lease, ordered by lease id
     /// and then by key. `None` is only used as a bound in searches.
     keys: BTreeSet<(i64, Option<VersionByKey>)>,
@@ -73,9 +78,12 @@ pub(super) struct LeaseCounts {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct LeaseRecord {
+pub(super) struct LeaseEntry {
     pub(super) ttl_s: u64,
     pub(super) expires_ms: u64,
+    /// The time of the lease's entry in the index by expiry, which is at most `expires_ms`. It is
+    /// `RENEWED` if the lease has no entry, because its TTL has not started.
+    due_ms: u64,
     pub(super) keys: AttachedKeys,
 }
 
@@ -96,7 +104,7 @@ pub(super) enum AttachedKeys {
 #[derive(Debug, Default)]
 pub(in crate::store) struct LeaseSnapshot {
     time_ms: u64,
-    by_id: ChunkedMap<i64, LeaseRecord>,
+    by_id: ChunkedMap<i64, LeaseEntry>,
 }
 
 /// A version that is ordered and compared by its key alone.
@@ -128,7 +136,7 @@ impl LeaseTable {
         let Some(id) = version.lease() else { return };
         let mut record = self.by_id.get_mut(id);
 
-        if let Some(LeaseRecord { keys, .. }) = &mut record
+        if let Some(LeaseEntry { keys, .. }) = &mut record
             && !matches!(keys, AttachedKeys::Ordinary(_))
             && Lease::created_at(id) <= Some(version.revision())
         {
@@ -143,7 +151,7 @@ impl LeaseTable {
         }
 
         if self.keys.replace((id, Some(VersionByKey(version.clone())))).is_none()
-            && let Some(LeaseRecord { keys, .. }) = record
+            && let Some(LeaseEntry { keys, .. }) = record
             && let AttachedKeys::Ordinary(count) = *keys
         {
             self.counts.change(keys, AttachedKeys::Ordinary(count.saturating_add(1)));
@@ -152,7 +160,7 @@ impl LeaseTable {
 
     /// Detaches the version `old`, which was replaced or deleted at revision `at`, from lease `id`.
     fn detach(&mut self, id: i64, old: &Version, at: Revision) {
-        if let Some(LeaseRecord { keys, expires_ms, .. }) = self.by_id.get_mut(id) {
+        if let Some(LeaseEntry { keys, expires_ms, .. }) = self.by_id.get_mut(id) {
             if keys.own().is_some_and(|own| own.key() == old.key()) {
                 let key_hash = LeaseKind::key_hash(old.key());
                 self.counts.change(keys, AttachedKeys::Orphaned { revision: at, key_hash });
@@ -247,12 +255,16 @@ impl LeaseTable {
                 AttachedKeys::Orphaned { revision, key_hash }
             }
         };
-        if !self.by_id.insert(id, LeaseRecord { ttl_s, expires_ms, keys: keys.clone() }) {
+        let due_ms = if left_ms.is_some() { expires_ms } else { RENEWED };
+        if !self.by_id.insert(id, LeaseEntry { ttl_s, expires_ms, due_ms, keys: keys.clone() }) {
             self.reschedule(id, expires_ms);
             return;
         }
 
-        self.by_expiry.insert((expires_ms, id), ());
+        match left_ms {
+            Some(_) => _ = self.by_expiry.insert((due_ms, id), ()),
+            None => self.renewed.push(id),
+        }
         self.counts.add(&keys);
         if let LeaseKind::Orphaned { revision, .. } = kind {
             self.orphans.insert((revision, id), ());
@@ -261,12 +273,13 @@ impl LeaseTable {
 
     /// Removes a lease that exists and has no keys. Returns its expiry time.
     pub(super) fn remove(&mut self, id: i64) -> u64 {
-        let LeaseRecord { expires_ms, keys, .. } = self.by_id.remove(id).expect("the lease exists");
+        let LeaseEntry { expires_ms, due_ms, keys, .. } =
+            self.by_id.remove(id).expect("the lease exists");
         assert!(
             !matches!(keys, AttachedKeys::Ordinary(1..) | AttachedKeys::Own(Some(_))),
             "a lease ends after its keys"
         );
-        self.by_expiry.remove((expires_ms, id));
+        self.by_expiry.remove((due_ms, id));
         self.counts.subtract(&keys);
         self.owners.remove(id);
         expires_ms
@@ -274,23 +287,36 @@ impl LeaseTable {
 
     /// Sets the expiry time of a lease. Returns its TTL, or `None` if there is no such lease.
     pub(super) fn reschedule(&mut self, id: i64, expires_ms: u64) -> Option<u64> {
-        self.reschedule_with(id, |_| expires_ms)
+        self.reschedule_with(id, |_| Some(expires_ms))
     }
 
-    /// Like [`reschedule`](LeaseTable::reschedule), with a time that depends on the lease.
+    /// Like [`reschedule`](LeaseTable::reschedule), with a time that depends on the lease. If
+    /// `expiry` returns `None`, this changes nothing and returns `None` too.
     pub(super) fn reschedule_with(
         &mut self,
         id: i64,
-        expiry: impl FnOnce(&LeaseRecord) -> u64,
+        expiry: impl FnOnce(&LeaseEntry) -> Option<u64>,
     ) -> Option<u64> {
         let record = self.by_id.get_mut(id)?;
-        let expires_ms = expiry(record);
-        if expires_ms != record.expires_ms {
-            self.by_expiry.remove((record.expires_ms, id)).expect("both indexes have each lease");
-            self.by_expiry.insert((expires_ms, id), ());
-            record.expires_ms = expires_ms;
+        let expires_ms = expiry(record)?;
+        if record.is_running() && expires_ms > LAST_TIME_MS {
+            self.renewed.push(id);
+        }
+
+        record.expires_ms = expires_ms;
+        if expires_ms < record.due_ms || matches!(record.keys, AttachedKeys::Ordinary(_)) {
+            record.reindex(id, &mut self.by_expiry);
         }
         Some(record.ttl_s)
+    }
+
+    /// Returns whether lease `id`, whose entry in the index by expiry is due, has expired. If the
+    /// entry is stale, moves it instead.
+    pub(super) fn confirm_expiry(&mut self, id: i64) -> bool {
+        let record = self.by_id.get_mut(id).expect("each entry has its lease");
+        let is_exact = record.due_ms == record.expires_ms;
+        record.reindex(id, &mut self.by_expiry);
+        is_exact
     }
 
     /// Returns the lease time `duration_ms` from now, capped so that it cannot collide with a
@@ -318,7 +344,24 @@ impl LeaseSnapshot {
     }
 }
 
-impl LeaseRecord {
+impl LeaseEntry {
+    /// Returns whether the TTL has started.
+    pub(super) fn is_running(&self) -> bool {
+        self.expires_ms <= LAST_TIME_MS
+    }
+
+    /// Moves the lease's entry in the index by expiry to its expiry time.
+    fn reindex(&mut self, id: i64, by_expiry: &mut ChunkedMap<(u64, i64), ()>) {
+        let due_ms = if self.is_running() { self.expires_ms } else { RENEWED };
+        let old_ms = std::mem::replace(&mut self.due_ms, due_ms);
+        if old_ms != due_ms && old_ms != RENEWED {
+            by_expiry.remove((old_ms, id)).expect("the lease has an entry");
+        }
+        if old_ms != due_ms && due_ms != RENEWED {
+            by_expiry.insert((due_ms, id), ());
+        }
+    }
+
     /// Returns the state of the lease when the lease clock is at `time_ms`.
     pub(super) fn describe(&self, id: i64, time_ms: u64) -> Lease {
         let (left_ms, spent_s) = match self.expires_ms {

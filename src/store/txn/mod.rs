@@ -283,21 +283,28 @@ impl Store {
                     plan.push_front(TxnStep::Reading(reading));
                 }
             }
-            TxnStep::Respond(mut reading, mut kvs) => {
-                let versions = reading.take(RESPONSE_STEP_BYTES);
-                self.add_messages(
-                    &versions,
-                    KeyValueContent::keys_only_if(reading.request.keys_only),
-                    &mut kvs,
-                );
-                if reading.result_count() == 0 {
-                    let summary = reading.summary(ResponseHeader::default());
-                    return Some(Response::ResponseRange(RangeResponse { kvs, ..summary }));
-                }
-                kvs.reserve(reading.result_count());
-                plan.push_front(TxnStep::Respond(reading, kvs));
-            }
+            TxnStep::Respond(reading, kvs) => return self.continue_response(reading, kvs, plan),
         }
+        None
+    }
+
+    /// Converts the next results of a read to messages. Returns the response after the last one, and
+    /// otherwise schedules the continuation.
+    fn continue_response(
+        &self,
+        mut reading: Box<RangeRead>,
+        mut kvs: Vec<KeyValue>,
+        plan: &mut VecDeque<TxnStep>,
+    ) -> Option<Response> {
+        let versions = reading.take(RESPONSE_STEP_BYTES);
+        let content = KeyValueContent::keys_only_if(reading.request.keys_only);
+        self.add_messages(&versions, content, &mut kvs);
+        if reading.result_count() == 0 {
+            let summary = reading.summary(ResponseHeader::default());
+            return Some(Response::ResponseRange(RangeResponse { kvs, ..summary }));
+        }
+        kvs.reserve(reading.result_count());
+        plan.push_front(TxnStep::Respond(reading, kvs));
         None
     }
 

@@ -368,7 +368,7 @@ impl TxnPlanner {
             self.quota_growth.record_write(&put.key, Some(put.value.len()), store);
         }
 
-        self.puts.insert(put.key.clone(), read_bytes.max(sent_bytes));
+        self.record_put(&put.key, read_bytes.max(sent_bytes));
         self.plan.push_back(TxnStep::Put(put));
         Ok(())
     }
@@ -384,9 +384,16 @@ impl TxnPlanner {
         let value_bytes = decimal_len(sum);
         self.put_bytes += add.key.len() + value_bytes;
         self.quota_growth.record_write(&add.key, Some(value_bytes), store);
-        self.puts.insert(add.key.clone(), add.key.len() + value_bytes);
+        self.record_put(&add.key, add.key.len() + value_bytes);
         self.plan.push_back(TxnStep::Add(add, sum));
         Ok(())
+    }
+
+    /// Records a put for the reads that follow it. Most puts end their transaction, and skip that.
+    fn record_put(&mut self, key: &Bytes, bytes: usize) {
+        if !matches!(&self.tasks[..], [PlannerTask::Check(rest)] if rest.len() == 0) {
+            self.puts.insert(key.clone(), bytes);
+        }
     }
 
     fn plan_delete(&mut self, delete: DeleteRangeRequest) {

@@ -573,7 +573,7 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::reader::compared_key;
+    use super::reader::first_key;
     use proptest::prelude::*;
 
     use super::*;
@@ -678,6 +678,6 @@ mod tests {
             let commands = CommandIter::decode(plain.body().to_vec().into());
             assert!(commands.raw().map(|command| command.unwrap().key()).eq([b"pod"]));
         }
-        assert!((0..encoded.len()).all(|len| compared_key(&encoded[..len]).is_none()));
+        assert!((0..encoded.len()).all(|len| first_key(&encoded[..len]).is_none()));
     }
 }

@@ -136,13 +136,13 @@ pub struct RawCommand<'a> {
 
 impl<'a> RawCommand<'a> {
     /// Returns the key that the command sets or deletes. For a transaction, returns the key of its
-    /// first compare, which is usually also the key that it writes. For a quota, returns the
+    /// first compare or operation, which it usually writes. For a quota, returns the
     /// prefix. For any other command, the key is empty.
     #[must_use]
     #[inline]
     pub fn key(&self) -> &'a [u8] {
         match self.header.kind {
-            TXN => compared_key(self.value).unwrap_or_default(),
+            TXN => first_key(self.value).unwrap_or_default(),
             _ => self.key,
         }
     }
@@ -186,25 +186,26 @@ impl<'a> RawCommand<'a> {
     }
 }
 
-/// Returns the key of the first `Compare` in a protobuf-encoded `TxnRequest`, without the cost of
-/// decoding the whole transaction. That key is usually also the one that the transaction writes.
-pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
+/// Returns the key of the first `Compare` in a protobuf-encoded `TxnRequest`, or that of the first
+/// operation if it has none. The transaction usually writes that key. This is much cheaper than
+/// decoding it.
+pub(super) fn first_key(txn: &[u8]) -> Option<&[u8]> {
     const COMPARE: u32 = 1;
-    const KEY: u32 = 3;
-    first_length_delimited_field(first_length_delimited_field(txn, COMPARE)?, KEY)
+    let (list, element) = first_length_delimited_field(txn)?;
+    let (_, field) = first_length_delimited_field(element)?;
+    // The key is the first such field of a `Compare`, and of the request in a `RequestOp`.
+    if list == COMPARE { Some(field) } else { Some(first_length_delimited_field(field)?.1) }
 }
 
-/// Skips the leading varint fields of a protobuf message. Returns the content of the next field if
-/// it is length-delimited and has this tag.
-fn first_length_delimited_field(mut message: &[u8], tag: u32) -> Option<&[u8]> {
+/// Skips the leading varint fields of a protobuf message. Returns the tag and the content of the
+/// next field if it is length-delimited.
+fn first_length_delimited_field(mut message: &[u8]) -> Option<(u32, &[u8])> {
     loop {
         let field = decode_key(&mut message).ok()?;
         let value = decode_varint(&mut message).ok()?;
         match field {
             (_, WireType::Varint) => {}
-            (field_tag, WireType::LengthDelimited) if field_tag == tag => {
-                return message.get(..value as usize);
-            }
+            (tag, WireType::LengthDelimited) => return Some((tag, message.get(..value as usize)?)),
             _ => return None,
         }
     }
