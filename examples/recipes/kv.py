@@ -42,7 +42,7 @@ class Cluster:
                 member.sock.settimeout(timeout)
                 response = member.getresponse()
                 status, answer = response.status, response.read()
-                if status < 300 or status in (404, 410, 412):
+                if status < 300 or status in (404, 409, 410, 412):
                     written = response.getheader("ETag", "").strip('"')
                     return status, response.getheader("Mokv-Revision", written), answer
                 if status < 500 and status != 429:

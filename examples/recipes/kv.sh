@@ -15,7 +15,7 @@ kv() {
         # shellcheck disable=SC2034 # The caller reads the revision.
         read -r status revision _ <<<"${answer//\"/}"
         case $status in
-        2?? | 404 | 410 | 412) return ;;
+        2?? | 404 | 409 | 410 | 412) return ;;
         5?? | 429) cat "$body" >&2 ;;
         failed) ;;
         *) cat "$body" >&2 && exit 1 ;;

@@ -1,18 +1,25 @@
 """Runs the programs of docs/patterns.md with lost answers, late requests, rivals and crashes."""
 
+import base64
 import importlib
 import itertools
 import json
 import os
 import re
 import shutil
+import statistics
 import subprocess
 import sys
+import threading
+import time
 import unittest
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -22,9 +29,11 @@ from sandbox import WAIT_LIMIT_S, Failed, Sandbox
 from tutorial import STEP
 
 CLIENTS = 4
-# The least that a lease can have.
 SHORT_TTL_S = 2
 LONG_TTL_S = 3600
+# Shorter than the rest of an idle worker, so that only a wake-up can end that in time.
+PROMPT_S = 25
+MAX_REQUESTS_PER_JOB = 7
 # With the argument `hang`, a worker takes one job and never finishes it.
 WORKER = f"""
 import signal, sys
@@ -34,7 +43,7 @@ def handle(job_id, task):
     print("running", job_id, flush=True)
     if sys.argv[1:] == ["hang"]:
         signal.pause()
-    balance.add(cluster, "app/paid", int(task), job_id)
+    balance.deposit(cluster, "app/paid", int(task), job_id)
     return "paid " + task
 
 cluster = kv.Cluster()
@@ -63,6 +72,10 @@ def mokv(cluster: Cluster, *arguments: str) -> str:
     return subprocess.check_output([*command, *arguments], text=True)
 
 
+class Stopped(Exception):
+    """Ends the loop of a worker."""
+
+
 class Unreliable:
     """Stands for `kv.Cluster`, and makes the faults that its retries can cause."""
 
@@ -85,7 +98,7 @@ class Unreliable:
             self._cluster.call(*arguments, **options)
 
 
-class Programs(unittest.TestCase):
+class ProgramTest(unittest.TestCase):
     """The programs run as a user who has only the prefix app/."""
 
     def setUp(self) -> None:
@@ -105,8 +118,8 @@ class Programs(unittest.TestCase):
         self.variables = {"MEMBERS": " ".join(self.members.urls.values()), "LOGIN": "alice:secret"}
         self.enterContext(mock.patch.dict(os.environ, self.variables))
         self.enterContext(mock.patch.object(sys, "path", [str(self.box.directory), *sys.path]))
-        modules = ["kv", "txn", "balance", "counter", "jobs"]
-        self.kv, self.txn, self.balance, self.counter, self.jobs = map(importlib.import_module, modules)
+        self.kv, self.txn, self.limit, self.sessions = map(importlib.import_module, ["kv", "txn", "limit", "sessions"])
+        self.many, self.balance, self.jobs = map(importlib.import_module, ["many", "balance", "jobs"])
         self.cluster = self.connect()
 
     def connect(self) -> Any:
@@ -115,8 +128,29 @@ class Programs(unittest.TestCase):
             self.addCleanup(connection.close)
         return cluster
 
+    def post(self, path: str, **request: object) -> Any:
+        """Makes a call of etcd's API as root."""
+        root = {"Authorization": "Basic " + base64.b64encode(b"root:secret").decode()}
+        status, _, body = self.cluster.call("POST", path, json.dumps(request).encode(), headers=root, root="/v3/")
+        self.assertEqual(status, 200, body)
+        return json.loads(body)
+
     def read(self, key: str) -> Any:
-        return self.txn.read(self.cluster, key)
+        return self.txn.txn(self.cluster, self.txn.get(key)).found.get(key)
+
+    def write(self, values: dict[str, str]) -> None:
+        for batch in itertools.batched(values.items(), 128, strict=False):
+            self.txn.txn(self.cluster, *itertools.starmap(self.txn.put, batch))
+
+    def delete(self, key: str) -> None:
+        self.txn.txn(self.cluster, self.txn.delete(key))
+
+    def delete_prefix(self, prefix: str) -> None:
+        self.post("kv/deleterange", **self.txn.select(prefix, prefix=True))
+
+    def leases_after_compaction(self) -> Any:
+        self.post("kv/compaction", revision=self.txn.txn(self.cluster, self.txn.get("app/any")).revision)
+        return self.post("lease/leases").get("leases", [])
 
     def values(self, prefix: str) -> dict[str, str]:
         items = json.loads(self.cluster.call("GET", f"{prefix}?prefix")[2])["items"]
@@ -152,60 +186,76 @@ class Programs(unittest.TestCase):
         rows = map(str.split, mokv(self.members, "servers").splitlines())
         return next((row[0] for row in rows if row[2] == "leader"), None)
 
-    def add_ten(self, client: Any, name: str) -> Any:
-        return self.balance.add(client, f"app/{name}", 10, name)
 
-    def test_a_request_adds_once_beside_another(self) -> None:
-        def add_one(client: Any, name: str) -> None:
-            self.balance.add(client, f"app/{name}", 1, f"other {name}")
+class Counters(ProgramTest):
+    def deposit_ten(self, client: Any, name: str) -> Any:
+        return self.balance.deposit(client, f"app/{name}", 10, name)
 
-        for name, client, result in self.races(self.add_ten, add_one):
+    def test_a_deposit_adds_once_beside_another(self) -> None:
+        def deposit_one(client: Any, name: str) -> None:
+            self.balance.deposit(client, f"app/{name}", 1, f"other {name}")
+
+        for name, client, result in self.races(self.deposit_ten, deposit_one):
             client.deliver_again()
-            self.assertIn(result, (10, 11))
-            self.assertEqual(self.add_ten(self.cluster, name), result)
-            self.assertEqual(self.read(f"app/{name}").value, "11")
+            self.assertEqual((result, self.deposit_ten(self.cluster, name), self.read(f"app/{name}")), (11, 11, "11"))
 
-    def test_a_request_adds_once_beside_its_own_retry(self) -> None:
-        for name, _, result in self.races(self.add_ten, self.add_ten):
-            self.assertEqual((result, self.read(f"app/{name}").value), (10, "10"))
+    def test_a_deposit_adds_once_beside_its_own_retry(self) -> None:
+        for name, _, result in self.races(self.deposit_ten, self.deposit_ten):
+            self.assertEqual((result, self.read(f"app/{name}")), (10, "10"))
 
-    def test_an_event_counts_once(self) -> None:
-        def count(event: str, client: Any, name: str) -> None:
-            self.counter.count(client, f"app/{name}", event + name)
+    def test_only_one_of_two_withdrawals_gets_the_balance(self) -> None:
+        answers: dict[str, list[bool]] = {}
 
-        for name, client, _ in self.races(partial(count, "first"), partial(count, "second")):
+        def withdraw(order: str, client: Any, name: str) -> None:
+            self.deposit_ten(self.cluster, name)
+            answers.setdefault(name, []).append(self.balance.withdraw(client, f"app/{name}", 10, order + name))
+
+        for name, client, _ in self.races(partial(withdraw, "first"), partial(withdraw, "second")):
+            self.assertEqual((sorted(answers[name]), self.read(f"app/{name}")), ([False, True], "0"))
+            # A late attempt takes nothing, even if it was refused and the balance covers it again.
+            self.balance.deposit(self.cluster, f"app/{name}", 10, f"refill {name}")
             client.deliver_again()
-            self.assertEqual(self.read(f"app/{name}").version, 2)
+            self.assertEqual(self.read(f"app/{name}"), "10")
+
+    def test_one_id_serves_several_keys(self) -> None:
+        self.write({"app/from": "5"})
+        self.assertTrue(self.balance.withdraw(self.cluster, "app/from", 3, "order"))
+        self.assertEqual((self.balance.deposit(self.cluster, "app/to", 3, "order"), self.read("app/from")), (3, "2"))
+
+    def test_receipts_last_a_day(self) -> None:
+        self.balance.deposit(self.cluster, "app/sum", 3, "deposit")
+        answers = [self.balance.withdraw(self.cluster, "app/sum", 2, name) for name in ("paid", "refused")]
+        self.assertEqual(answers, [True, False])
+
+        receipts = self.post("kv/range", **self.txn.select("app/receipts/", prefix=True))["kvs"]
+        ttls = [self.post("lease/timetolive", ID=receipt["lease"])["grantedTTL"] for receipt in receipts]
+        self.assertEqual(ttls, ["86400"] * 3)
 
     def test_a_window_admits_no_more_than_its_limit(self) -> None:
         admitted: list[str] = []
 
         def call(client: Any, name: str) -> None:
-            admitted.extend([name for _ in range(4) if self.counter.admit(client, f"app/{name}", 3, LONG_TTL_S)])
+            admitted.extend([name for _ in range(4) if self.limit.admit(client, f"app/{name}", 3, LONG_TTL_S)])
 
         for name, _, _ in self.races(call, call):
             self.assertLessEqual(admitted.count(name), 3)
-            self.assertEqual(self.read(f"app/{name}").version, 3)
+            self.assertEqual(self.read(f"app/{name}"), "3")
         self.assertEqual(admitted.count("alone-1"), 3)
 
-    def test_a_window_ends(self) -> None:
-        def admit() -> Any:
-            return self.counter.admit(self.cluster, "app/limit", 2, SHORT_TTL_S)
+    def test_a_window_of_one_second_admits_ten_calls_a_second(self) -> None:
+        windows, began = 5, time.monotonic()
+        admitted_at: list[float] = []
+        while len(admitted_at) <= 10 * windows:
+            self.assertLess(time.monotonic() - began, WAIT_LIMIT_S)
+            if self.limit.admit(self.cluster, "app/limit", 10, seconds=1):
+                admitted_at.append(time.monotonic())
 
-        self.box.until("the window is full", lambda: not admit())
-        self.box.until("the next window begins", admit)
+        self.assertGreaterEqual(admitted_at[-1] - began, windows)
+        # The median ignores a stall of the machine, and the grace period of the first leader.
+        lengths = [end - start for start, end in itertools.pairwise(admitted_at[::10])]
+        self.assertLess(statistics.median(lengths), 1.25, lengths)
 
-    def test_a_window_can_end_during_a_call(self) -> None:
-        def call_twice(client: Any, name: str) -> bool:
-            return all(self.counter.admit(client, f"app/{name}", 9, LONG_TTL_S) for _ in range(2))
-
-        def expire(client: Any, name: str) -> None:
-            self.txn.txn(client, [], [self.txn.delete(f"app/{name}")])
-
-        for _, _, is_admitted in self.races(call_twice, expire):
-            self.assertTrue(is_admitted)
-
-    def test_sums_counts_and_limits_hold_while_leaders_are_killed(self) -> None:
+    def test_sums_and_limits_hold_while_leaders_are_killed(self) -> None:
         limit, is_over = 2 * CLIENTS, False
         # The window of each turn, and whether the turn was admitted.
         done: list[tuple[int, bool]] = []
@@ -213,10 +263,10 @@ class Programs(unittest.TestCase):
         def client(number: int) -> None:
             cluster = self.connect()
             for turn in itertools.takewhile(lambda _: not is_over, itertools.count()):
-                self.balance.add(cluster, "app/sum", 3, f"add-{number}-{turn}")
-                self.counter.count(cluster, "app/count", f"count-{number}-{turn}")
+                self.balance.deposit(cluster, "app/sum", 5, f"deposit-{number}-{turn}")
+                self.assertTrue(self.balance.withdraw(cluster, "app/sum", 2, f"withdraw-{number}-{turn}"))
                 window = len(done) // (2 * limit)
-                done.append((window, self.counter.admit(cluster, f"app/limits/{window}", limit, LONG_TTL_S)))
+                done.append((window, self.limit.admit(cluster, f"app/limits/{window}", limit, LONG_TTL_S)))
 
         with ThreadPoolExecutor(CLIENTS) as pool:
             clients = pool.map(client, range(CLIENTS))
@@ -226,43 +276,176 @@ class Programs(unittest.TestCase):
                 is_over = True
             list(clients)
 
-        self.assertEqual((self.read("app/sum").value, self.read("app/count").version), (str(3 * len(done)), len(done)))
-        self.assertEqual(max(done.count((window, True)) for window, _ in done), limit)
+        self.assertEqual(self.read("app/sum"), str(3 * len(done)))
+        self.assertEqual(max(Counter(window for window, is_admitted in done if is_admitted).values()), limit)
 
-    def test_one_id_serves_several_keys(self) -> None:
-        self.counter.count(self.cluster, "app/count", "order")
-        sums = [self.balance.add(self.cluster, key, 3, "order") for key in ("app/from", "app/to")]
-        self.counter.count(self.cluster, "app/other", "order")
-        self.assertEqual((sums, self.read("app/to").value, self.read("app/other").version), ([3, 3], "3", 1))
 
-    def test_a_slow_worker_leaves_the_claim_of_the_next(self) -> None:
+class Sessions(ProgramTest):
+    def test_each_step_takes_one_request_and_a_logout_leaves_nothing(self) -> None:
+        client = Unreliable(self.cluster)
+        token = self.sessions.log_in(client, "zoë")
+        self.assertEqual(self.sessions.user_of(client, token), "zoë")
+        self.sessions.log_out(client, token)
+        self.assertEqual(len(client.sent), 3)
+        self.assertNotIn(token, str(client.sent))
+
+        self.assertIsNone(self.sessions.user_of(self.cluster, token))
+        self.assertEqual((self.values("app/"), self.leases_after_compaction()), ({}, []))
+
+    def test_a_session_lasts_while_it_is_used(self) -> None:
+        used, unused = (self.sessions.log_in(self.cluster, user, 2 * SHORT_TTL_S) for user in ("ann", "bob"))
+
+        def has_outlived_the_later_session() -> bool:
+            is_alone = self.read(self.sessions.key(unused)) is None
+            self.assertEqual(self.sessions.user_of(self.cluster, used), "ann")
+            return is_alone
+
+        self.box.until("the unused session ends", has_outlived_the_later_session)
+        self.box.until("the other session ends too", lambda: not self.values("app/sessions/"))
+        self.assertIsNone(self.sessions.user_of(self.cluster, used))
+
+    def test_a_late_renewal_does_not_undo_a_logout(self) -> None:
+        token, reader = self.sessions.log_in(self.cluster, "ann"), Unreliable(self.cluster)
+        self.assertEqual(self.sessions.user_of(reader, token), "ann")
+        self.sessions.log_out(self.cluster, token)
+        reader.deliver_again()
+        self.assertIsNone(self.sessions.user_of(self.cluster, token))
+
+
+class ManyKeys(ProgramTest):
+    def test_all_batches_show_one_revision(self) -> None:
+        old = {f"app/{number}": f"old {number}" for number in range(300)}
+        keys = [*old, "app/missing"]
+        self.write(old)
+
+        client = Unreliable(self.cluster, rival=partial(self.write, dict.fromkeys(keys, "new")), rival_at=1)
+        self.assertEqual((self.many.get_many(client, keys), len(client.sent)), (old, 3))
+        self.assertEqual(self.many.get_many(self.cluster, keys), dict.fromkeys(keys, "new"))
+
+
+class Queue(ProgramTest):
+    @contextmanager
+    def workers(self, count: int, handle: Callable[[str, str], str]) -> Iterator[list[str]]:
+        """Runs workers in threads. Yields a list that gets the method of each of their requests."""
+        methods: list[str] = []
+        is_over = False
+
+        def call(cluster: Any, method: str, *arguments: Any, **options: Any) -> Any:
+            if is_over:
+                raise Stopped
+            methods.append(method)
+            return cluster.call(method, *arguments, **options | {"timeout": WAIT_LIMIT_S})
+
+        def work() -> None:
+            with suppress(Stopped):
+                self.jobs.work(SimpleNamespace(call=partial(call, self.connect())), handle)
+
+        with ThreadPoolExecutor(count) as pool:
+            workers = [pool.submit(work) for _ in range(count)]
+            try:
+                yield methods
+            finally:
+                is_over = True
+                self.delete_prefix(self.jobs.IDLE)
+                for worker in workers:
+                    worker.result()
+
+    def work_off(self, workers: int, job_ids: list[str]) -> tuple[list[str], int]:
+        """Returns the jobs in the order in which they began, and the number of the workers' requests."""
+        begun: list[str] = []
+
+        def handle(job_id: str, task: str) -> str:
+            begun.append(job_id)
+            return task
+
+        self.delete_prefix("app/")
+        self.write({self.jobs.JOBS + job_id: "task" for job_id in job_ids})
+        with self.workers(workers, handle) as methods:
+            self.box.until("all jobs are done", lambda: not self.values(self.jobs.JOBS))
+        return begun, len(methods)
+
+    def test_one_worker_takes_the_jobs_in_order(self) -> None:
+        job_ids = [f"{number:03}" for number in range(20)]
+        self.assertEqual(self.work_off(1, job_ids)[0], job_ids)
+
+    def test_the_requests_for_a_job_do_not_grow_with_the_workers(self) -> None:
+        job_ids = [f"{number:03}" for number in range(400)]
+        for workers in (1, 8, 32, 100):
+            with self.subTest(workers=workers):
+                begun, requests = self.work_off(workers, job_ids)
+                self.assertEqual(sorted(begun), job_ids)
+                self.assertLessEqual(requests / len(job_ids), MAX_REQUESTS_PER_JOB)
+
+    def test_a_job_wakes_one_of_a_hundred_idle_workers(self) -> None:
+        with self.workers(100, lambda *_: "done") as methods:
+            self.box.until("all workers wait", lambda: methods.count("GET") == 100)
+            self.assertEqual(len(methods), 300)
+            methods.clear()
+
+            self.jobs.submit(self.cluster, "job", "task")
+            self.box.until("a worker waits again", lambda: "GET" in methods, PROMPT_S)
+            self.assertEqual(self.values("app/results/"), {"job": "done"})
+            self.assertLessEqual(len(methods), MAX_REQUESTS_PER_JOB)
+
+    def test_simultaneous_jobs_wake_a_worker_each(self) -> None:
+        all_run = threading.Barrier(8, timeout=PROMPT_S)
+        with self.workers(8, lambda *_: str(all_run.wait())) as methods, ThreadPoolExecutor(8) as producers:
+            self.box.until("all workers wait", lambda: methods.count("GET") == 8)
+            list(producers.map(lambda job_id: self.jobs.submit(self.connect(), job_id, "task"), "abcdefgh"))
+            self.box.until("all jobs are done", lambda: len(self.values("app/results/")) == 8, PROMPT_S)
+
+    def test_a_worker_that_becomes_idle_misses_no_job(self) -> None:
+        # Before it waits, a worker lists the jobs and puts its key.
+        for position in range(3):
+            self.delete_prefix("app/")
+            submit = partial(self.jobs.submit, self.cluster, "job", "task")
+            client, began = Unreliable(self.cluster, rival=submit, rival_at=position), time.monotonic()
+            with self.assertRaises(Stopped):
+                self.jobs.work(client, mock.Mock(side_effect=Stopped))
+            self.assertLess(time.monotonic() - began, PROMPT_S)
+
+    def test_an_idle_worker_takes_over_the_job_of_a_dead_one(self) -> None:
+        self.jobs.submit(self.cluster, "job", "task")
+        crash, next_handle = mock.Mock(side_effect=Stopped), mock.Mock(side_effect=Stopped)
+        for handle in (crash, next_handle):
+            with self.assertRaises(Stopped):
+                self.jobs.work(self.cluster, handle, SHORT_TTL_S)
+            handle.assert_called_once_with("job", "task")
+
+    def test_a_stale_worker_cannot_finish_a_job_that_was_taken_over(self) -> None:
         def slow(job_id: str, _task: str) -> str:
-            self.txn.txn(self.cluster, [], [self.txn.put(self.jobs.CLAIMS + job_id, "next")])
-            return "done"
+            self.write({self.jobs.CLAIMS + job_id: "next"})
+            return "stale"
 
         self.jobs.submit(self.cluster, "job", "task")
-        self.jobs.attempt(self.cluster, "job", slow, LONG_TTL_S)
-        self.assertEqual(self.values(self.jobs.CLAIMS), {"job": "next"})
+        self.jobs.attempt(self.cluster, ["job"], slow, LONG_TTL_S)
+        self.assertEqual(self.values("app/"), {"queue/claims/job": "next", "queue/jobs/job": "task"})
+
+    def test_a_slow_worker_finishes_a_job_that_was_not_taken_over(self) -> None:
+        def slow(job_id: str, _task: str) -> str:
+            self.delete(self.jobs.CLAIMS + job_id)
+            return "late"
+
+        self.jobs.submit(self.cluster, "job", "task")
+        self.jobs.attempt(self.cluster, ["job"], slow, LONG_TTL_S)
+        self.assertEqual(self.values("app/"), {"results/job": "late"})
 
     def test_a_job_keeps_its_first_result_and_never_returns(self) -> None:
         def slow(job_id: str, _task: str) -> str:
-            self.assertFalse(self.jobs.attempt(self.cluster, job_id, lambda *_: "unclaimed", LONG_TTL_S))
+            self.jobs.attempt(self.cluster, [job_id], lambda *_: self.fail("a claimed job runs"), LONG_TTL_S)
             # The claim expires, and another worker finishes the job.
-            self.txn.txn(self.cluster, [], [self.txn.delete(self.jobs.CLAIMS + job_id)])
-            self.assertTrue(self.jobs.attempt(self.cluster, job_id, lambda *_: "first", LONG_TTL_S))
+            self.delete(self.jobs.CLAIMS + job_id)
+            self.jobs.attempt(self.cluster, [job_id], lambda *_: "first", LONG_TTL_S)
             return "second"
 
         producer, worker = Unreliable(self.cluster, copies=2), Unreliable(self.cluster)
         self.jobs.submit(producer, "job ö?", "task")
-        self.jobs.attempt(worker, "job ö?", slow, LONG_TTL_S)
+        self.jobs.attempt(worker, ["job ö?"], slow, LONG_TTL_S)
         producer.deliver_again()
         worker.deliver_again()
-        # The late copy of the claim lasts only until it expires.
-        [claim] = self.txn.call(self.cluster, "range", key=self.txn.encode(self.jobs.CLAIMS + "job ö?"))["kvs"]
-        self.cluster.call("POST", "revoke", f'{{"ID": {claim["lease"]}}}'.encode(), root="/v3/lease/")
         # This worker has the job from an old list.
-        self.jobs.attempt(self.cluster, "job ö?", lambda *_: self.fail("a finished job runs"), LONG_TTL_S)
-        self.assertEqual((self.values("app/queue/"), self.values("app/results/")), ({}, {"job ö?": "first"}))
+        self.jobs.attempt(self.cluster, ["job ö?"], lambda *_: self.fail("a finished job runs"), LONG_TTL_S)
+        self.assertEqual((self.values("app/"), self.leases_after_compaction()), ({"results/job ö?": "first"}, []))
 
     def test_a_full_backlog_is_worked_off(self) -> None:
         for prefix, size in (("app/", "10200"), (self.jobs.JOBS, "10000")):
@@ -272,8 +455,8 @@ class Programs(unittest.TestCase):
         for name in names:
             self.jobs.submit(self.cluster, name, "x" * (1000 - 128 - len(self.jobs.JOBS + name)))
 
-        for name in names:
-            self.assertTrue(self.jobs.attempt(self.cluster, name, lambda _, task: task, LONG_TTL_S))
+        for _ in names:
+            self.jobs.attempt(self.cluster, names, lambda _, task: task, LONG_TTL_S)
         self.assertEqual((self.values("app/queue/"), sorted(self.values("app/results/"))), ({}, names))
 
     def test_each_job_gets_one_result_while_workers_and_leaders_are_killed(self) -> None:
@@ -299,10 +482,12 @@ class Programs(unittest.TestCase):
         self.kill_leaders(lambda: submit(CLIENTS))
         self.box.kill("worker-0")
 
-        self.box.until("the queue is empty", lambda: not self.values("app/queue/"))
+        self.box.until("all jobs are done", lambda: not self.values(self.jobs.JOBS))
+        self.assertEqual(self.values(self.jobs.CLAIMS), {})
         self.assertEqual(self.values("app/results/"), {name: f"paid {task}" for name, task in tasks.items()})
-        self.assertEqual({self.read(f"app/results/{name}").version for name in tasks}, {1})
-        self.assertEqual(self.read("app/paid").value, str(sum(tasks.values())))
+        results = self.post("kv/range", **self.txn.select("app/results/", prefix=True))["kvs"]
+        self.assertEqual({result["version"] for result in results}, {"1"})
+        self.assertEqual(self.read("app/paid"), str(sum(tasks.values())))
 
 
 class Commands(unittest.TestCase):
@@ -322,10 +507,14 @@ class Commands(unittest.TestCase):
     def check_transcript(self, heading: str, **variables: str) -> None:
         """Compares the output of a section's commands, in which `...` stands for the rest of a line."""
         section = (DOCS / "patterns.md").read_text().split(f"## {heading}\n")[1].partition("\n## ")[0]
-        commands, outputs = zip(*STEP.findall(section), strict=True)
+        commands, outputs = zip(*STEP.findall(section.replace("localhost:8400", "'$MOKV_ENDPOINTS'")), strict=True)
         printed = self.run_script("\n".join(commands), **variables)
         printed, shown = (re.sub(r"127\.0\.0\.1:\d+", "ADDRESS", it.strip()) for it in (printed, "".join(outputs)))
         self.assertRegex(printed, "^" + ".*".join(map(re.escape, shown.split("..."))) + "$")
+
+    def test_a_counter_keeps_its_bound(self) -> None:
+        cluster = Cluster(self.box, ["member"]).launch()
+        self.check_transcript("A counter", MOKV_ENDPOINTS=cluster.addresses[0])
 
     def test_a_tenant_is_confined_to_its_prefix_and_its_quota(self) -> None:
         cluster = Cluster(self.box, ["member"], bcrypt_cost=4).launch()
