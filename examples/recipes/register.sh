@@ -8,9 +8,7 @@ key=app/services/$(jq -rn --arg name "$1" '$name | @uri')
 while true; do
     kv "$key?ttl=15s" -X PUT --data-raw "$2"
     while sleep 3; do
-        kv "$key?renew" -X POST
-        [[ $status != 404 ]] || break
-        kv "$key"
-        [[ $(<"$body") == "$2" ]] || break
+        kv "$key?renew"
+        [[ $status == 200 && $(<"$body") == "$2" ]] || break
     done
 done
