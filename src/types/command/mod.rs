@@ -573,7 +573,7 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::reader::compared_key;
+    use super::reader::first_key;
     use proptest::prelude::*;
 
     use super::*;
@@ -678,6 +678,19 @@ mod tests {
             let commands = CommandIter::decode(plain.body().to_vec().into());
             assert!(commands.raw().map(|command| command.unwrap().key()).eq([b"pod"]));
         }
-        assert!((0..encoded.len()).all(|len| compared_key(&encoded[..len]).is_none()));
+        assert!((0..encoded.len()).all(|len| first_key(&encoded[..len]).is_none()));
+    }
+
+    #[test]
+    fn a_transaction_without_compares_shows_the_key_of_its_first_operation() {
+        use crate::proto::mokv::v1::{AddRequest, RequestOp, request_op::Request};
+
+        let txn = |request| TxnRequest {
+            success: vec![RequestOp { request: Some(request) }],
+            ..TxnRequest::default()
+        };
+        let add = txn(Request::RequestAdd(AddRequest { key: "n".into(), amount: 7, ttl: None }));
+        assert_eq!(first_key(&add.encode_to_vec()), Some(&b"n"[..]));
+        assert_eq!(first_key(&txn(Request::RequestTxn(add)).encode_to_vec()), None);
     }
 }

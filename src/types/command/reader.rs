@@ -135,14 +135,14 @@ pub struct RawCommand<'a> {
 }
 
 impl<'a> RawCommand<'a> {
-    /// Returns the key that the command sets or deletes. For a transaction, returns the key of its
-    /// first compare, which is usually also the key that it writes. For a quota, returns the
-    /// prefix. For any other command, the key is empty.
+    /// Returns the key that the command sets or deletes. For a transaction, returns its first key,
+    /// which is usually one that it writes. For a quota, returns the prefix. For any other command,
+    /// the key is empty.
     #[must_use]
     #[inline]
     pub fn key(&self) -> &'a [u8] {
         match self.header.kind {
-            TXN => compared_key(self.value).unwrap_or_default(),
+            TXN => first_key(self.value).unwrap_or_default(),
             _ => self.key,
         }
     }
@@ -186,25 +186,31 @@ impl<'a> RawCommand<'a> {
     }
 }
 
-/// Returns the key of the first `Compare` in a protobuf-encoded `TxnRequest`, without the cost of
-/// decoding the whole transaction. That key is usually also the one that the transaction writes.
-pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
+/// Returns the key of the first compare in a protobuf-encoded `TxnRequest`, or else that of its
+/// first operation, without the cost of decoding the whole transaction.
+pub(super) fn first_key(txn: &[u8]) -> Option<&[u8]> {
     const COMPARE: u32 = 1;
-    const KEY: u32 = 3;
-    first_length_delimited_field(first_length_delimited_field(txn, COMPARE)?, KEY)
+    const NESTED_TXN: u32 = 4;
+    let message = match first_length_delimited_field(txn)? {
+        (COMPARE, compare) => compare,
+        (_, operation) => {
+            first_length_delimited_field(operation).filter(|(tag, _)| *tag != NESTED_TXN)?.1
+        }
+    };
+
+    // In a compare and in each request, only numbers precede the key.
+    first_length_delimited_field(message).map(|(_, key)| key)
 }
 
-/// Skips the leading varint fields of a protobuf message. Returns the content of the next field if
-/// it is length-delimited and has this tag.
-fn first_length_delimited_field(mut message: &[u8], tag: u32) -> Option<&[u8]> {
+/// Skips the leading varint fields of a protobuf message. Returns the tag and the content of the
+/// next field if it is length-delimited.
+fn first_length_delimited_field(mut message: &[u8]) -> Option<(u32, &[u8])> {
     loop {
-        let field = decode_key(&mut message).ok()?;
+        let (tag, wire_type) = decode_key(&mut message).ok()?;
         let value = decode_varint(&mut message).ok()?;
-        match field {
-            (_, WireType::Varint) => {}
-            (field_tag, WireType::LengthDelimited) if field_tag == tag => {
-                return message.get(..value as usize);
-            }
+        match wire_type {
+            WireType::Varint => {}
+            WireType::LengthDelimited => return Some((tag, message.get(..value as usize)?)),
             _ => return None,
         }
     }
