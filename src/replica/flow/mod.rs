@@ -67,8 +67,8 @@ const ENOUGH_IN_FLIGHT: usize = 2;
 pub enum WriteKind {
     /// A write that adds keys or leases, and so needs memory and disk space.
     Value,
-    /// A delete, or another write that a full member must still accept, such as a compaction or a
-    /// login.
+    /// A delete, or another write that a full member must still accept, such as a compaction, a
+    /// login, or a transaction that renews keys.
     Delete,
     /// A renewal of leases, which could expire if it had to wait.
     Renewal,

@@ -23,7 +23,8 @@
 //!   9   Transfer         term u64, to u64 (0: any voter)
 //!  10   Alarms           memory u8 (2: a quota), disk u8
 //!  11   Delegate         id u64, command ...
-//!  12   DelegateResult   id u64, revision u64, result u8 (0: a transaction's response follows)
+//!  12   DelegateResult   id u64, revision u64, result u8 (0: a transaction's response follows;
+//!                        11: the key whose value is not a number follows)
 //!  13   ProgressRequest
 //!  14   Progress         (id u64, index u64, ms u64) ...
 //!  15   LazyCommit       is_allowed u8
@@ -334,8 +335,9 @@ const REMOVED_AS_DEAD: u8 = 33;
 const REPLACED: u8 = 34;
 
 /// The wire codes of the results in `PeerMessage::DelegateResult`, which the leader sends to a
-/// follower whose log is too full to apply a command itself. A transaction's response has code 0
-/// instead. Such a command has no puts, and has passed validation, so no other error can occur.
+/// follower whose log is too full to apply a command itself. The two results with content have
+/// the codes below. Such a command has no puts or adds, and has passed validation, so no other
+/// error can occur.
 const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (1, Ok(CommandEffect::Changed)),
     (2, Ok(CommandEffect::Unchanged)),
@@ -348,6 +350,9 @@ const RESULTS: [(u8, Result<CommandEffect, StoreError>); 10] = [
     (9, Err(StoreError::Auth(AuthError::InvalidAuthToken))),
     (10, Err(StoreError::Auth(AuthError::PermissionDenied))),
 ];
+const TXN_RESULT: u8 = 0;
+/// A numeric comparison needs store format 6, so no release without this code gets it.
+const NOT_A_NUMBER_RESULT: u8 = 11;
 
 /// The most bytes of encoded commands that a follower may forward in one message: the largest
 /// transaction, plus 4 KiB. A longer message is rejected as invalid.
@@ -630,8 +635,11 @@ fn encode_delegate_result(
     out.put_u64_le(id);
     out.put_u64_le(revision.0);
     if let Ok(CommandEffect::Txn(response)) = result {
-        out.put_u8(0);
+        out.put_u8(TXN_RESULT);
         out.put_slice(&encode_response(response));
+    } else if let Err(StoreError::NotANumber(key)) = result {
+        out.put_u8(NOT_A_NUMBER_RESULT);
+        out.put_slice(key);
     } else {
         // A result has no code only if a faulty peer has delegated a command that must not be
         // delegated.
@@ -644,7 +652,8 @@ fn decode_delegate_result(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageE
     let id = bytes.try_get_u64_le()?;
     let revision = Revision(bytes.try_get_u64_le()?);
     let result = match bytes.try_get_u8()? {
-        0 => Ok(CommandEffect::Txn(decode_response(bytes)?)),
+        TXN_RESULT => Ok(CommandEffect::Txn(decode_response(bytes)?)),
+        NOT_A_NUMBER_RESULT => Err(StoreError::NotANumber(Box::new(std::mem::take(bytes)))),
         code => {
             RESULTS
                 .into_iter()

@@ -95,6 +95,7 @@ fn each_peer_message_has_its_released_bytes() {
     let revision = Revision(4);
     let txn =
         CommandEffect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
+    let not_a_number = crate::store::StoreError::NotANumber(Box::new("k".into()));
     let condition = MemberCondition {
         slow_disk_ms: 1,
         slow_link_ms: 2,
@@ -128,6 +129,7 @@ fn each_peer_message_has_its_released_bytes() {
         Alarms(CapacityAlarms { memory: true, quota: true, disk: true }) => "0a 02 01",
         Delegate { id, command: "c".into() } => "0b #1 'c",
         DelegateResult { id, applied: ApplyOutcome { revision, result: Ok(txn) } } => "0c #1 #4 00 1001",
+        DelegateResult { id, applied: ApplyOutcome { revision, result: Err(not_a_number) } } => "0c #1 #4 0b 'k",
         ProgressRequest => "0d",
         Progress(vec![MemberProgress { id: NodeId(1), match_index: index, silent_ms: 4 }]) => "0e #1 #3 #4",
         LazyCommit(true) => "0f 01",

@@ -113,8 +113,8 @@ impl<R> Replica<R> {
 
     /// Queues several already encoded client writes at once, with one reply handle for each. They
     /// are all executed as `user`. The commands are not inspected, so the server must [accept any
-    /// write](Replica::accepts_any_write), and none of them may renew a lease or be a put with
-    /// `ignore_value`.
+    /// write](Replica::accepts_any_write), and none of them may be a `LeaseCommand::Renew` or a put
+    /// with `ignore_value`.
     pub fn request_group(
         &mut self,
         replies: Vec<R>,

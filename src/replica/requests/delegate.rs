@@ -33,7 +33,7 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 impl<R> PendingRequests<R> {
     /// Returns the leader if it can execute `command` for this follower and send back the result.
     /// The caller has found that this follower's log is too full to store and apply the command
-    /// itself. Puts, lease renewals, and auth and quota commands never qualify.
+    /// itself. Puts, adds, renewals by lease id, and auth and quota commands never qualify.
     pub(crate) fn delegate_for(
         &self,
         command: &Command,
