@@ -6,16 +6,20 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use mokv::proto::mokv::v1::PipelineRequest;
-use mokv::service::TxnLimits;
 use mokv::service::pipeline::take_call;
+use mokv::service::{Error, TxnLimits};
 use prost::Message;
 
-/// Returns the id and the timeout of each call, and whether its request is valid.
+/// Returns the id and the timeout of each call, and whether its request is well-formed.
 fn calls(mut message: Bytes) -> Option<Vec<(u64, u32, bool)>> {
     let mut calls = Vec::new();
     while let Some(call) = take_call(&mut message).ok()? {
         let request = call.request.and_then(|(method, it)| method.decode(it, TxnLimits::DEFAULT));
-        calls.push((call.id, call.timeout_ms, request.is_ok()));
+        calls.push((
+            call.id,
+            call.timeout_ms,
+            matches!(request, Ok(_) | Err(Error::MisplacedExtension)),
+        ));
     }
     Some(calls)
 }

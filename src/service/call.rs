@@ -102,10 +102,7 @@ impl CallEnvelope {
     /// runs on the connection's executor.
     #[must_use]
     pub fn new(head: CallHead, request: Request, limits: TxnLimits) -> Arc<CallEnvelope> {
-        let encoded_txn = match &request {
-            Request::Txn(txn) => txn_admission::encode(txn, limits),
-            _ => None,
-        };
+        let encoded_txn = request.txn().and_then(|txn| txn_admission::encode(txn, limits));
         Arc::new(CallEnvelope { head, request, encoded_txn })
     }
 
@@ -126,7 +123,7 @@ impl CallEnvelope {
 
     /// Returns the encoded transaction as a command of `user`.
     pub(super) fn txn_for_user(&self, user: UserId) -> EncodedTxn<'_> {
-        let (Request::Txn(request), Some(encoded)) = (&self.request, &self.encoded_txn) else {
+        let (Some(request), Some(encoded)) = (self.request.txn(), &self.encoded_txn) else {
             unreachable!("the envelope has an encoded transaction");
         };
         EncodedTxn { user: (user != UserId::NOBODY).then_some(user), request, encoded }

@@ -7,7 +7,7 @@
 //!
 //! A call that ends without the lock must withdraw its claim, or its key would block the queue. The
 //! withdrawal outlives the call, and is retried after any failure until it is applied. The same
-//! mechanism revokes the lease of a failed put with a TTL (`handlers/key_ttl.rs`).
+//! mechanism revokes the lease of a failed put with a TTL (`handlers/legacy_ttl.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;

@@ -3,10 +3,11 @@
 //!
 //! A transaction operation of two bytes takes hundreds once it is decoded. Other fields take no
 //! more memory than their encoding. The only repeated fields in requests are those of transactions,
-//! the filters of watches and the URLs of members.
+//! the filters of watches, the ids of leases and the URLs of members.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 
+use super::admission::limits::ClientLimits;
 use super::error::Error;
 use crate::proto::etcdserverpb::{Compare, RequestOp};
 use crate::store::{StoreError, TxnLimits};
@@ -26,6 +27,7 @@ pub(super) enum RepeatedFields {
     Operation,
     Watch,
     WatchCreate,
+    LeaseIds,
     /// A message with a repeated field of URLs, which has this field number.
     Urls(u32),
 }
@@ -39,13 +41,14 @@ impl RepeatedFields {
         message: Option<&[u8]>,
         limits: TxnLimits,
     ) -> usize {
-        let max_elements = limits.max_total_operations().min(len_bytes);
+        let max_elements = self.max_elements(limits).min(len_bytes);
         let elements =
             message.map_or(max_elements, |message| self.check(message, limits).unwrap_or(0));
         elements
             * match self {
                 RepeatedFields::Txn | RepeatedFields::Operation => OPERATION_BYTES,
                 RepeatedFields::Watch | RepeatedFields::WatchCreate => 2 * size_of::<i32>(),
+                RepeatedFields::LeaseIds => 2 * size_of::<i64>(),
                 RepeatedFields::Urls(_) => 2 * size_of::<String>(),
             }
     }
@@ -54,7 +57,7 @@ impl RepeatedFields {
     /// for the decoder to report.
     pub(super) fn check(self, message: &[u8], limits: TxnLimits) -> Result<usize, Error> {
         let mut elements = 0;
-        let max_elements = limits.max_total_operations();
+        let max_elements = self.max_elements(limits);
         let _is_whole = self.count(message, 0, max_elements, &mut elements);
         match self {
             _ if elements <= max_elements => Ok(elements),
@@ -63,6 +66,14 @@ impl RepeatedFields {
             }
             RepeatedFields::Watch | RepeatedFields::WatchCreate => Err(Error::RequestTooLarge),
             RepeatedFields::Urls(_) => Err(MemberChangeError::InvalidUrls.into()),
+            RepeatedFields::LeaseIds => Err(Error::TooManyLeaseIds),
+        }
+    }
+
+    fn max_elements(self, limits: TxnLimits) -> usize {
+        match self {
+            RepeatedFields::LeaseIds => ClientLimits::MAX_LEASE_IDS,
+            _ => limits.max_total_operations(),
         }
     }
 
@@ -90,7 +101,7 @@ impl RepeatedFields {
             };
             let field = rest.split_off(..len_bytes)?;
 
-            // Each arm matches a field number in etcd's proto files. It gives the number of
+            // Each arm matches a field number in the proto files. It gives the number of
             // elements that the field adds, and the type of the nested message to count next.
             let (added, inner) = match (self, number) {
                 (RepeatedFields::Txn, 1) => (1, None),
@@ -100,6 +111,7 @@ impl RepeatedFields {
                 // In a packed field, each filter takes at least one byte, so the length bounds
                 // their number.
                 (RepeatedFields::WatchCreate, 5) => (field.len().max(1), None),
+                (RepeatedFields::LeaseIds, 1) => (field.len() / size_of::<i64>(), None),
                 (RepeatedFields::Urls(urls), _) => (usize::from(number == urls), None),
                 _ => (0, None),
             };

@@ -210,8 +210,10 @@ pub(super) fn allows_stale_read(request: &Request) -> bool {
         Request::Get(get) => get.stale,
         Request::Browse(browse) => browse.stale,
         Request::ListKeys(list) => list.is_stale,
-        Request::Range(range) | Request::RangeStream(range) => range.serializable,
-        Request::Txn(txn) => is_read_only(txn) && kv::is_serializable(txn),
+        Request::Range(range) | Request::RangeStream(range) | Request::ReadTtl(range) => {
+            range.serializable
+        }
+        _ if let Some(txn) = request.txn() => is_read_only(txn) && kv::is_serializable(txn),
         Request::Hash(_) | Request::HashKv(_) | Request::Snapshot(_) => true,
         _ => false,
     }
@@ -314,7 +316,7 @@ pub(super) fn check(
         Request::Delete(delete) => permissions.check(KeyAccess::Write, delete.key.as_bytes(), &[]),
         // The range from `[0]` to `[0]` means all keys.
         Request::List(()) | Request::Leases(_) => permissions.check(KeyAccess::Read, &[0], &[0]),
-        Request::Range(range) | Request::RangeStream(range) => {
+        Request::Range(range) | Request::RangeStream(range) | Request::ReadTtl(range) => {
             permissions.check(KeyAccess::Read, &range.key, &range.range_end)
         }
         Request::Browse(request) => {
@@ -325,11 +327,10 @@ pub(super) fn check(
             let [key, range_end] = request.bounds();
             permissions.check(KeyAccess::Read, &key, &range_end)
         }
-        Request::PutTtl(put) => permissions.check_txn(&put.txn, &mut |_| Ok(())),
         Request::RenewKey(renew) => permissions.check(KeyAccess::Write, &renew.key, &[]),
         Request::Put(put) => permissions.check_put(put),
         Request::DeleteRange(delete) => permissions.check_delete(delete),
-        Request::Txn(txn) => permissions.check_txn(txn, &mut |_| Ok(())),
+        _ if let Some(txn) = request.txn() => permissions.check_txn(txn, &mut |_| Ok(())),
         Request::Lock(LockRequest { name, .. })
         | Request::Campaign(CampaignRequest { name, .. })
         | Request::Leader(LeaderRequest { name })

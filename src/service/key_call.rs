@@ -8,11 +8,12 @@
 //!   PUT, DELETE                  Put, DeleteRange
 //!   these with a precondition    Txn, so that apply evaluates it together with the write
 //!   GET ?prefix, GET ?since      ListKeys, WaitKeys
-//!   PUT ?ttl, POST ?renew        PutTtl, RenewKey
+//!   PUT ?ttl, GET ?ttl           PutTtl, ReadTtl
+//!   POST ?renew                  RenewKey
+//!   POST ?add, GET ?renew        ExtendedTxn
 //! ```
 //!
-//! Metrics and logs use the method names in the right column. `handlers/key_ttl.rs` has the rules
-//! for the lease of a put with `ttl`.
+//! Metrics and logs use the method names in the right column.
 
 use std::collections::BTreeSet;
 
@@ -21,13 +22,14 @@ use prost::Message;
 
 use super::error::Error;
 use super::handlers::key_list::{KeyItems, KeysResponse};
-use super::handlers::key_ttl::{PutTtlRequest, RenewKeyRequest};
-use super::key_query::{KeyQuery, KeyVerb, encode_next, percent_decode};
+use super::key_query::{AddQuery, KeyQuery, KeyVerb, encode_next, percent_decode};
 use super::methods::{Method, Response};
-use super::response::EncodeResponse;
+use super::response::{EncodeResponse, MessageChunk};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
-use crate::proto::etcdserverpb::{self as pb, request_op};
+use crate::proto::etcdserverpb::request_op::Request as Operation;
+use crate::proto::etcdserverpb::response_op::Response as OperationResult;
+use crate::proto::etcdserverpb::{self as pb, RequestOp};
+use crate::proto::mokv::v1::{AddRequest, RenewRequest};
 use crate::types::MAX_KEY_BYTES;
 
 /// The maximum number of revisions in one precondition header. Each becomes a compare, and a
@@ -52,10 +54,21 @@ pub struct KeyCall {
     allowed: RevisionSet,
 }
 
-/// The result of a [`KeyCall`]. The `i64` in a variant is the key's `mod_revision`.
+/// The result of a [`KeyCall`], with the values for the headers of its response.
+#[derive(Debug)]
+pub struct KeyReply {
+    /// The outcome, which determines the status and the body.
+    pub result: KeyResult,
+    /// For a read, the store's revision at which it was served.
+    pub revision: Option<i64>,
+    /// The seconds until the key expires, if the call reports them.
+    pub ttl_s: Option<i64>,
+}
+
+/// The outcome of a [`KeyCall`]. An unnamed `i64` in a variant is the key's `mod_revision`.
 #[derive(Debug)]
 pub enum KeyResult {
-    /// A read has found this value.
+    /// A read has found this value, or an add has stored it.
     Value(i64, Bytes),
     /// A read has found no key. This takes precedence over its preconditions (RFC 9110, section
     /// 13.2.1).
@@ -75,6 +88,11 @@ pub enum KeyResult {
     Renewed,
     /// The key has no lease to renew.
     NotLeased,
+    /// An add was not applied, because its sum would lie outside its bounds.
+    OutOfBounds {
+        /// The present number of the key.
+        value: i64,
+    },
     /// Nothing was read or changed.
     PreconditionFailed,
 }
@@ -125,7 +143,8 @@ impl KeyCall {
         }
 
         if (is_list || query == KeyQuery::Renew) && if_match.or(if_none_match).is_some() {
-            let problem = "prefix and renew take no If-Match or If-None-Match; leave them out";
+            let problem =
+                "prefix and POST ?renew take no If-Match or If-None-Match; leave them out";
             return Err(Error::MalformedHeader(problem.into()));
         }
 
@@ -146,7 +165,9 @@ impl KeyCall {
         match (&self.query, self.verb) {
             (KeyQuery::List(_), _) => Method::ListKeys,
             (KeyQuery::Wait(_), _) => Method::WaitKeys,
-            (KeyQuery::Ttl(_), _) => Method::PutTtl,
+            (KeyQuery::PutTtl(_), _) => Method::PutTtl,
+            (KeyQuery::ReadTtl { .. }, _) => Method::ReadTtl,
+            (KeyQuery::Add(_) | KeyQuery::ReadAndRenew, _) => Method::ExtendedTxn,
             (_, KeyVerb::Post) => Method::RenewKey,
             (_, KeyVerb::Get | KeyVerb::Head) => Method::Range,
             _ if self.allowed != RevisionSet::ALL => Method::Txn,
@@ -159,12 +180,13 @@ impl KeyCall {
     /// the value.
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
-        let query_bytes = match &self.query {
+        let key_count = match &self.query {
             KeyQuery::List(request) | KeyQuery::Wait(request) => return request.encoded_len(),
-            KeyQuery::Ttl(_) => FIELD_BYTES,
-            KeyQuery::None | KeyQuery::Stale | KeyQuery::Renew => 0,
+            KeyQuery::ReadAndRenew => self.if_match.listed().len() + 2,
+            KeyQuery::Add(_) => self.allowed.listed().len() + 4,
+            _ => self.allowed.listed().len() + 1,
         };
-        query_bytes + (self.allowed.listed().len() + 1) * (self.key.len() + FIELD_BYTES)
+        key_count * (self.key.len() + FIELD_BYTES)
     }
 
     /// Returns the encoded request of the [method](KeyCall::method). Only a put uses `value`.
@@ -173,31 +195,43 @@ impl KeyCall {
         let key = || self.key.clone();
         let put = pb::PutRequest { key: key(), value, ..Default::default() };
         let delete = pb::DeleteRangeRequest { key: key(), ..Default::default() };
+        let get =
+            |serializable| pb::RangeRequest { key: key(), serializable, ..Default::default() };
+        let renew = RenewRequest { key: key() };
+        let write = |operation| self.conditional_txn(&self.allowed, [operation]).encode_to_vec();
+
         Bytes::from(match (&self.query, self.method()) {
             (KeyQuery::List(request) | KeyQuery::Wait(request), _) => request.encode_to_vec(),
-            (&KeyQuery::Ttl(ttl_s), _) => {
-                PutTtlRequest { txn: self.conditional_txn(RequestPut(put)), ttl_s }.encode_to_vec()
+            (&KeyQuery::PutTtl(ttl_s), _) => {
+                write(Operation::RequestPut(pb::PutRequest { ttl: Some(ttl_s), ..put }))
             }
-            (KeyQuery::Renew, _) => RenewKeyRequest { key: key() }.encode_to_vec(),
-            (_, Method::Txn) if self.verb == KeyVerb::Put => {
-                self.conditional_txn(RequestPut(put)).encode_to_vec()
+            (KeyQuery::Add(add), _) => write(self.bounded_add(add)),
+            (KeyQuery::Renew, _) => renew.encode_to_vec(),
+            // `If-None-Match` only spares the client the value, so it does not prevent the renewal.
+            (KeyQuery::ReadAndRenew, _) => {
+                let operations =
+                    [Operation::RequestRange(get(false)), Operation::RequestRenew(renew)];
+                self.conditional_txn(&self.if_match, operations).encode_to_vec()
             }
-            (_, Method::Txn) => self.conditional_txn(RequestDeleteRange(delete)).encode_to_vec(),
+            (&KeyQuery::ReadTtl { is_stale }, _) => get(is_stale).encode_to_vec(),
+            (_, Method::Txn) if self.verb == KeyVerb::Put => write(Operation::RequestPut(put)),
+            (_, Method::Txn) => write(Operation::RequestDeleteRange(delete)),
             (_, Method::Put) => put.encode_to_vec(),
             (_, Method::DeleteRange) => delete.encode_to_vec(),
-            (query, _) => {
-                let serializable = *query == KeyQuery::Stale;
-                pb::RangeRequest { key: key(), serializable, ..Default::default() }.encode_to_vec()
-            }
+            (query, _) => get(*query == KeyQuery::Stale).encode_to_vec(),
         })
     }
 
-    /// Returns a transaction that executes `write` only if the key has one of the allowed
+    /// Returns a transaction that executes `operations` only if the key has one of the `allowed`
     /// revisions.
     ///
     /// etcd's compares cannot express "or". So "one of these revisions" is written as the failure
     /// branch of "none of these revisions".
-    fn conditional_txn(&self, write: request_op::Request) -> pb::TxnRequest {
+    fn conditional_txn(
+        &self,
+        allowed: &RevisionSet,
+        operations: impl IntoIterator<Item = Operation>,
+    ) -> pb::TxnRequest {
         let differs = |revision: &i64| pb::Compare {
             result: CompareResult::NotEqual.into(),
             target: CompareTarget::Mod.into(),
@@ -205,50 +239,106 @@ impl KeyCall {
             target_union: Some(TargetUnion::ModRevision(*revision)),
             range_end: Bytes::new(),
         };
-        let compare = self.allowed.listed().iter().map(differs).collect();
-        let write = vec![pb::RequestOp { request: Some(write) }];
-        let (success, failure) = match self.allowed {
-            RevisionSet::Only(_) => (Vec::new(), write),
-            RevisionSet::Except(_) => (write, Vec::new()),
+        let compare = allowed.listed().iter().map(differs).collect();
+        let (success, failure) = match allowed {
+            RevisionSet::Only(_) => (Vec::new(), branch(operations)),
+            RevisionSet::Except(_) => (branch(operations), Vec::new()),
         };
         pb::TxnRequest { compare, success, failure }
     }
 
-    /// Interprets the response to the [request](KeyCall::request). For a read, also returns the
-    /// store's revision at which it was served.
+    /// Returns an operation that adds to the key if the sum lies within the bounds, and otherwise
+    /// reads the key.
+    fn bounded_add(&self, &AddQuery { amount, min, max, ttl_s }: &AddQuery) -> Operation {
+        let key = || self.key.clone();
+        let add = Operation::RequestAdd(AddRequest { key: key(), amount, ttl: ttl_s });
+
+        // The compares are strict, and test the value before the add. A limit may exceed 64 bits.
+        // If every value passes it, it needs no compare. If none does, it is clamped.
+        let limit = |bound: i64, margin: i128| i128::from(bound) - i128::from(amount) + margin;
+        let above = min.and_then(|min| i64::try_from(limit(min, -1).min(i64::MAX.into())).ok());
+        let below = max.and_then(|max| i64::try_from(limit(max, 1).max(i64::MIN.into())).ok());
+
+        let limits = [(CompareResult::Greater, above), (CompareResult::Less, below)];
+        let compare = Vec::from_iter(limits.into_iter().filter_map(|(result, limit)| {
+            let target_union = Some(TargetUnion::Number(limit?));
+            Some(pb::Compare {
+                result: result.into(),
+                key: key(),
+                target_union,
+                ..Default::default()
+            })
+        }));
+        if compare.is_empty() {
+            return add;
+        }
+
+        let get = Operation::RequestRange(pb::RangeRequest { key: key(), ..Default::default() });
+        Operation::RequestTxn(pb::TxnRequest {
+            compare,
+            success: branch([add]),
+            failure: branch([get]),
+        })
+    }
+
+    /// Interprets the response to the [request](KeyCall::request).
     #[must_use]
-    pub fn result(&self, response: &Response) -> (KeyResult, Option<i64>) {
-        match response {
+    pub fn reply(&self, response: &Response) -> KeyReply {
+        let (result, revision, ttl_s) = match response {
             Response::Range(_) => {
-                let mut range: pb::RangeResponse = decode(response);
-                let entry = range.kvs.pop().map(|entry| (entry.mod_revision, entry.value));
-                (self.read(entry), range.header.map(|header| header.revision))
+                let range: pb::RangeResponse = decode(response);
+                (self.read_range(&range), Some(revision_in(range.header)), None)
+            }
+            Response::ReadTtl(read) => {
+                (self.read_range(&read.range), Some(revision_in(read.range.header)), read.ttl_s)
             }
             Response::ListKeys(page) | Response::WaitKeys(page) => {
-                (self.read_page(page), Some(page.revision.cast_signed()))
+                (self.read_page(page), Some(page.revision.cast_signed()), None)
             }
-            Response::RenewKey(true) => (KeyResult::Renewed, None),
-            Response::RenewKey(false) => (KeyResult::NotLeased, None),
-            _ => (self.written(response), None),
+            Response::RenewKey(0) => (KeyResult::NotLeased, None, None),
+            Response::RenewKey(ttl_s) => (KeyResult::Renewed, None, Some(*ttl_s)),
+            Response::Txn(MessageChunk::Whole(txn))
+            | Response::ExtendedTxn(MessageChunk::Whole(txn))
+            | Response::PutTtl(txn) => {
+                let revision = revision_in(txn.header);
+                let read_at = (self.query == KeyQuery::ReadAndRenew).then_some(revision);
+                (self.executed(txn, revision), read_at, renewed_ttl_s(txn))
+            }
+            Response::Put(put) => (self.written(revision_in(put.header)), None, None),
+            Response::DeleteRange(_) => (KeyResult::Deleted, None, None),
+            _ => unreachable!("no other response belongs to a call for one key"),
+        };
+        KeyReply { result, revision, ttl_s }
+    }
+
+    /// Interprets the response to a [conditional transaction](KeyCall::conditional_txn), by the
+    /// result of its first operation.
+    fn executed(&self, txn: &pb::TxnResponse, revision: i64) -> KeyResult {
+        match txn.responses.first().and_then(|first| first.response.as_ref()) {
+            None => KeyResult::PreconditionFailed,
+            Some(OperationResult::ResponseTxn(bounded)) => self.executed(bounded, revision),
+            Some(OperationResult::ResponseAdd(add)) => {
+                KeyResult::Value(revision, add.sum.to_string().into())
+            }
+            Some(OperationResult::ResponseRange(range)) if self.verb == KeyVerb::Post => {
+                KeyResult::OutOfBounds { value: number_in(range).unwrap_or(0) }
+            }
+            Some(OperationResult::ResponseRange(range)) => self.read_range(range),
+            Some(OperationResult::ResponseDeleteRange(_)) => KeyResult::Deleted,
+            Some(_) => self.written(revision),
         }
     }
 
-    /// Interprets the response to a put or a delete.
-    fn written(&self, response: &Response) -> KeyResult {
-        let header = match self.method() {
-            Method::Put => decode::<pb::PutResponse>(response).header,
-            Method::Txn | Method::PutTtl => match decode::<pb::TxnResponse>(response) {
-                txn if txn.responses.is_empty() => return KeyResult::PreconditionFailed,
-                txn => txn.header,
-            },
-            _ => None,
-        };
-        let revision = header.unwrap_or_default().revision;
-        match (self.verb, &self.allowed) {
-            (KeyVerb::Delete, _) => KeyResult::Deleted,
-            (_, RevisionSet::Only(only)) if only.contains(&MISSING) => KeyResult::Created(revision),
+    /// Returns the result of a put that was applied at `revision`.
+    fn written(&self, revision: i64) -> KeyResult {
+        match &self.allowed {
+            RevisionSet::Only(only) if only.contains(&MISSING) => KeyResult::Created(revision),
             _ => KeyResult::Written(revision),
         }
+    }
+
+    fn read_range(&self, range: &pb::RangeResponse) -> KeyResult {
+        self.read(range.kvs.first().map(|entry| (entry.mod_revision, entry.value.clone())))
     }
 
     /// Interprets the response to a list or a long poll, which may be for a prefix or for one key.
@@ -348,6 +438,28 @@ fn revision_of(tag: &[u8]) -> Option<i64> {
     str::from_utf8(tag).ok()?.parse().ok()
 }
 
+fn branch(operations: impl IntoIterator<Item = Operation>) -> Vec<RequestOp> {
+    operations.into_iter().map(|operation| RequestOp { request: Some(operation) }).collect()
+}
+
+fn revision_in(header: Option<pb::ResponseHeader>) -> i64 {
+    header.unwrap_or_default().revision
+}
+
+/// Returns the number of a key that a numeric comparison has accepted, or `None` if the key is
+/// missing.
+fn number_in(range: &pb::RangeResponse) -> Option<i64> {
+    str::from_utf8(range.kvs.first()?.value.trim_ascii()).ok()?.parse().ok()
+}
+
+/// Returns the TTL that the last operation of a transaction has restarted, if it has.
+fn renewed_ttl_s(txn: &pb::TxnResponse) -> Option<i64> {
+    match txn.responses.last()?.response.as_ref()? {
+        OperationResult::ResponseRenew(renewal) if renewal.ttl > 0 => Some(renewal.ttl),
+        _ => None,
+    }
+}
+
 /// Converts a response into its protobuf message, by encoding and decoding it. This copies a value
 /// once, as gRPC does.
 fn decode<M: Message + Default>(response: &Response) -> M {
@@ -396,13 +508,19 @@ mod tests {
         fn any_key_is_decoded_and_its_request_is_within_the_estimate(
             key in proptest::collection::vec(any::<u8>(), 1..200),
             tags in "(\"[1-8][0-9]{0,18}\",){0,3}",
-            query in proptest::option::of("ttl=[1-8][0-9]{0,9}"),
+            (verb, query) in prop_oneof![
+                (Just(KeyVerb::Put), proptest::option::of("ttl=[1-8][0-9]{0,9}")),
+                (Just(KeyVerb::Post), "add=-?[1-8][0-9]{18}&min=-9&max=9&ttl=9y".prop_map(Some)),
+                (Just(KeyVerb::Get), "ttl|renew".prop_map(Some)),
+            ],
         ) {
             let path = key.iter().map(|byte| format!("%{byte:02x}")).collect::<Vec<_>>().concat();
             let tags = Some(tags.as_bytes());
-            let call = KeyCall::parse(KeyVerb::Put, path.as_bytes(), query.as_deref(), None, tags).unwrap();
+            let call = KeyCall::parse(verb, path.as_bytes(), query.as_deref(), None, tags).unwrap();
             prop_assert_eq!(&call.key, &key);
-            prop_assert!(call.request(vec![0; 20_000].into()).len() <= call.overhead_bytes() + 20_000);
+            let value_bytes = if verb == KeyVerb::Put { 20_000 } else { 0 };
+            let request = call.request(vec![0; value_bytes].into());
+            prop_assert!(request.len() <= call.overhead_bytes() + value_bytes);
         }
     }
 }

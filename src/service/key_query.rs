@@ -48,9 +48,28 @@ pub(super) enum KeyQuery {
     List(KeysRequest),
     /// Waits for a change of a key or a prefix, and then reads it (a long poll).
     Wait(KeysRequest),
+    /// Reads one key and its remaining time.
+    ReadTtl {
+        is_stale: bool,
+    },
+    /// Reads one key, and renews it in the same commit.
+    ReadAndRenew,
     /// Puts the key with this time to live, in seconds.
-    Ttl(i64),
+    PutTtl(i64),
     Renew,
+    Add(AddQuery),
+}
+
+/// The parameters of an add.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct AddQuery {
+    pub(super) amount: i64,
+    /// The lowest sum that the add may store.
+    pub(super) min: Option<i64>,
+    /// The highest sum that the add may store.
+    pub(super) max: Option<i64>,
+    /// The time to live of the key, if the add creates it.
+    pub(super) ttl_s: Option<i64>,
 }
 
 /// The parameters of a query, with their decoded values. No name is repeated.
@@ -61,18 +80,18 @@ impl KeyQuery {
     pub(super) fn parse(verb: KeyVerb, key: &Bytes, text: &str) -> Result<KeyQuery, String> {
         match verb {
             KeyVerb::Get | KeyVerb::Head => {
-                let known = ["prefix", "keys", "limit", "after", "since", "wait", "stale"];
+                let known =
+                    ["prefix", "keys", "limit", "after", "since", "wait", "stale", "ttl", "renew"];
                 KeyQuery::of_read(key, &QueryParameters::parse(text, "GET", &known)?)
             }
             KeyVerb::Put => {
-                let parameters = QueryParameters::parse(text, "PUT", &["ttl"])?;
-                let ttl_s =
-                    parameters.get("ttl", "give whole seconds, such as 30s or 1h", ttl_s)?;
-                Ok(KeyQuery::Ttl(ttl_s.expect("a query has a parameter")))
+                let ttl_s = QueryParameters::parse(text, "PUT", &["ttl"])?.ttl_s()?;
+                Ok(KeyQuery::PutTtl(ttl_s.expect("a query has a parameter")))
             }
-            KeyVerb::Post => QueryParameters::parse(text, "POST", &["renew"])?
-                .flag("renew")
-                .map(|_| KeyQuery::Renew),
+            KeyVerb::Post => {
+                let known = ["add", "min", "max", "ttl", "renew"];
+                KeyQuery::of_post(&QueryParameters::parse(text, "POST", &known)?)
+            }
             KeyVerb::Delete => Err(format!("DELETE takes one key, and no query; {ESCAPES}")),
         }
     }
@@ -80,13 +99,10 @@ impl KeyQuery {
     /// Validates the parameters of a `GET` or `HEAD`, and returns the kind of read that they
     /// select.
     fn of_read(key: &Bytes, parameters: &QueryParameters<'_>) -> Result<KeyQuery, String> {
-        for (name, needed) in
-            [("keys", "prefix"), ("limit", "prefix"), ("after", "prefix"), ("wait", "since")]
-        {
-            if parameters.has(name) && !parameters.has(needed) {
-                return Err(format!("{name} needs the parameter {needed}"));
-            }
-        }
+        parameters.require("prefix", &["keys", "limit", "after"])?;
+        parameters.require("since", &["wait"])?;
+        parameters.exclude("ttl", &["prefix", "since"])?;
+        parameters.exclude("renew", &["prefix", "since", "stale"])?;
         if parameters.has("since") && parameters.has("after") {
             return Err("a later page cannot wait; give since only for the first one".into());
         }
@@ -115,14 +131,44 @@ impl KeyQuery {
             wait_ms: wait_ms.unwrap_or(DEFAULT_WAIT_MS),
             is_stale: parameters.flag("stale")?,
         };
+        let reports_ttl = parameters.flag("ttl")?;
         Ok(match since {
             Some(_) => KeyQuery::Wait(request),
             None if request.is_prefix => KeyQuery::List(request),
+            None if parameters.flag("renew")? => KeyQuery::ReadAndRenew,
+            None if reports_ttl => KeyQuery::ReadTtl { is_stale: request.is_stale },
             None => {
                 assert!(request.is_stale, "all other parameters need since or prefix");
                 KeyQuery::Stale
             }
         })
+    }
+
+    /// Validates the parameters of a `POST`, which select an add or a renewal.
+    fn of_post(parameters: &QueryParameters<'_>) -> Result<KeyQuery, String> {
+        parameters.require("add", &["min", "max", "ttl"])?;
+        parameters.exclude("renew", &["add"])?;
+
+        // Values are not decoded as in a form, so the + of `add=+7` is a sign and not a space.
+        let number = |name: &str| {
+            parameters.get(name, "give a 64-bit integer, such as 7 or -1", |text| {
+                text.parse::<i64>().ok()
+            })
+        };
+        let Some(amount) = number("add")? else {
+            return parameters.flag("renew").map(|_| KeyQuery::Renew);
+        };
+
+        let min = number("min")?;
+        let max = number("max")?;
+        if let Some((min, max)) = min.zip(max)
+            && min > max
+        {
+            return Err(format!(
+                "min is {min} and max is {max}, so no sum fits; give a min up to max"
+            ));
+        }
+        Ok(KeyQuery::Add(AddQuery { amount, min, max, ttl_s: parameters.ttl_s()? }))
     }
 
     /// Returns the request if its response is a list.
@@ -159,6 +205,24 @@ impl<'a> QueryParameters<'a> {
         self.0.iter().any(|(given, _)| *given == name)
     }
 
+    /// Fails if one of `dependents` is given without the parameter `needed`.
+    fn require(&self, needed: &str, dependents: &[&str]) -> Result<(), String> {
+        match dependents.iter().find(|name| self.has(name)) {
+            Some(name) if !self.has(needed) => Err(format!("{name} needs the parameter {needed}")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the parameter `name` is given together with one of `others`.
+    fn exclude(&self, name: &str, others: &[&str]) -> Result<(), String> {
+        match others.iter().find(|other| self.has(other)) {
+            Some(other) if self.has(name) => {
+                Err(format!("{name} cannot be combined with {other}; leave one of them out"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Parses the parameter `name`, if it is present. If `parse` rejects its value, the error
     /// includes `advice`.
     fn get<T>(
@@ -179,17 +243,22 @@ impl<'a> QueryParameters<'a> {
         let is_set = |text: &str| matches!(text, "" | "1" | "true" | "True").then_some(());
         Ok(self.get(name, "give it without a value, or leave it out", is_set)?.is_some())
     }
+
+    /// Parses the time to live that a write gives its key, if it has one.
+    fn ttl_s(&self) -> Result<Option<i64>, String> {
+        self.get("ttl", "give whole seconds from 1, such as 30s or 1h", |text| {
+            let ms = milliseconds(text).filter(|ms| ms.is_multiple_of(1000))?;
+            i64::try_from(ms / 1000)
+                .ok()
+                .filter(|ttl_s| (1..=ClientLimits::MAX_TTL_S).contains(ttl_s))
+        })
+    }
 }
 
 /// Parses a number of seconds or a duration with units, like the command line does, and returns
 /// milliseconds.
 fn milliseconds(text: &str) -> Option<u64> {
     duration::parse_or_seconds(text)?.as_millis().try_into().ok()
-}
-
-fn ttl_s(text: &str) -> Option<i64> {
-    let ms = milliseconds(text).filter(|ms| ms.is_multiple_of(1000))?;
-    i64::try_from(ms / 1000).ok().filter(|ttl_s| (1..=ClientLimits::MAX_TTL_S).contains(ttl_s))
 }
 
 /// Returns the `next` token with which a list of `prefix` continues at `key`.

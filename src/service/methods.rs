@@ -22,7 +22,7 @@ use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use crate::proto::mokv::v1;
 use crate::proto::{api, etcdserverpb as pb, v3electionpb, v3lockpb};
-use crate::store::TxnLimits;
+use crate::store::{TxnLimits, has_extensions, is_extended_put};
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 ///
@@ -101,11 +101,12 @@ macro_rules! methods {
             ///
             /// # Errors
             /// When the bytes are not a valid request of this method, or the request has too many
-            /// operations.
+            /// operations, or an extension that its method lacks.
             pub fn decode(self, message: Bytes, limits: TxnLimits) -> Result<Request, Error> {
                 self.repeated_fields().map(|repeated_fields| repeated_fields.check(&message, limits)).transpose()?;
                 match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
                     .map_err(|error| Error::MalformedMessage(error.to_string()))
+                    .and_then(Request::reject_misplaced_extensions)
             }
         }
 
@@ -186,14 +187,21 @@ methods! {
     Compact:            Etcd   Client Root   Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
 
+    ExtendedTxn:        Etcd   Client Keys   Write Unary  "/mokv.v1.KV/Txn" ["mokv/txn"]
+        => kv::txn, v1::TxnRequest, MessageChunk<v1::TxnResponse>;
+    LeaseTtls:          Etcd   Client User   Read  Unary  "/mokv.v1.KV/LeaseTtls" ["mokv/leasettls"]
+        => lease::ttls, v1::LeaseTtlsRequest, v1::LeaseTtlsResponse;
+
     ListKeys:           Native Client Keys   Read  Unary  []
         => key_list::read, key_list::KeysRequest, key_list::KeysResponse;
     WaitKeys:           Native Client Keys   Read  Wait   []
         => key_list::read, key_list::KeysRequest, key_list::KeysResponse;
     PutTtl:             Native Client Keys   Write Unary  []
-        => key_ttl::put, key_ttl::PutTtlRequest, pb::TxnResponse;
+        => key_ttl::put, v1::TxnRequest, v1::TxnResponse;
+    ReadTtl:            Native Client Keys   Read  Unary  []
+        => key_ttl::read, pb::RangeRequest, key_ttl::ReadTtlResponse;
     RenewKey:           Native Client Keys   Renew Unary  []
-        => key_ttl::renew, key_ttl::RenewKeyRequest, bool;
+        => key_ttl::renew, v1::RenewRequest, i64;
 
     Watch:              Etcd   Client User   Read  Duplex "/etcdserverpb.Watch/Watch" ["watch"]
         => watch::watch, pb::WatchRequest, ResponseBatch<WatchChunk>;
@@ -424,7 +432,8 @@ impl Method {
 
     pub(super) fn repeated_fields(self) -> Option<RepeatedFields> {
         match self {
-            Method::Txn => Some(RepeatedFields::Txn),
+            Method::Txn | Method::ExtendedTxn => Some(RepeatedFields::Txn),
+            Method::LeaseTtls => Some(RepeatedFields::LeaseIds),
             Method::Watch => Some(RepeatedFields::Watch),
             Method::MemberAdd => Some(RepeatedFields::Urls(1)),
             Method::MemberUpdate => Some(RepeatedFields::Urls(2)),
@@ -452,6 +461,26 @@ impl Method {
             _ if self == Method::Pipeline => Error::Unsent,
             _ if self.is_endless() => Error::Stalled,
             _ => cause,
+        }
+    }
+}
+
+impl Request {
+    /// Returns the request if it is a transaction, whichever method has carried it.
+    pub(super) fn txn(&self) -> Option<&pb::TxnRequest> {
+        match self {
+            Request::Txn(txn) | Request::ExtendedTxn(txn) | Request::PutTtl(txn) => Some(txn),
+            _ => None,
+        }
+    }
+
+    /// Rejects the extensions of `mokv.v1.KV` in etcd's methods, which share its Rust types. etcd
+    /// and older members would ignore them there, so no client may come to rely on them.
+    fn reject_misplaced_extensions(self) -> Result<Request, Error> {
+        match &self {
+            Request::Put(put) if is_extended_put(put) => Err(Error::MisplacedExtension),
+            Request::Txn(txn) if has_extensions(txn) => Err(Error::MisplacedExtension),
+            _ => Ok(self),
         }
     }
 }

@@ -70,7 +70,7 @@ pub use handlers::health::HealthProbe;
 pub use handlers::key_list::KeyItems;
 pub use handlers::range::RangeChunk;
 pub use health_pages::HealthPage;
-pub use key_call::{KeyCall, KeyPage, KeyResult};
+pub use key_call::{KeyCall, KeyPage, KeyReply, KeyResult};
 pub use key_query::KeyVerb;
 pub use methods::{
     AccessLevel, CallShape, Method, MethodMode, MethodProperties, Request, RequiredPermission,

@@ -18,9 +18,9 @@ use crate::proto::mokv::v1::PipelineResponse;
 
 /// The methods that a pipeline supports, in the order of their protobuf fields in a call and in a
 /// result.
-const METHODS: [Method; 7] = {
+const METHODS: [Method; 8] = {
     use Method::*;
-    [Get, Set, Delete, Range, Put, DeleteRange, Txn]
+    [Get, Set, Delete, Range, Put, DeleteRange, Txn, ExtendedTxn]
 };
 /// The protobuf field number of the calls in a `PipelineRequest`, and of the results in a
 /// `PipelineResponse`.

@@ -42,14 +42,14 @@ fn own_examples() -> [Error; Error::COUNT - 2] {
     let text = String::new;
     let quota = Box::new(super::error::PrefixQuotaError::PrefixOnly(bytes::Bytes::new()));
     [
-        Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge,
+        Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge, MisplacedExtension,
 
         NoLeader, NotLeader(text()), OutcomeUnknown, Overloaded(OverloadCause::Backlog), DiskFull, MemoryFull,
         PrefixQuotaExceeded(quota), ShuttingDown, NotAMember, NotServing(NotReadyReason::Stalled), NoMajority,
         NotUpgraded, UnfinishedUpgrade, NotCaughtUp, BackupEnded, ReadEnded,
 
         Stalled, WatchRevoked, NotStreamable(""), TtlTooLarge, TooManyLeases, TooManyEmptyLeases, TooManyLeasedKeys,
-        SessionExpired, NotElected, NoElectedLeader, MissingLeaderKey, NoSuchMember(text()),
+        TooManyListedLeases(0), TooManyLeaseIds, SessionExpired, NotElected, NoElectedLeader, MissingLeaderKey, NoSuchMember(text()),
         Refused(text()), BadTransferee, ChangeUnfinished, LeaveUnfinished, TransferUnfinished, NotAdmin,
         AuthNotEnabled, AwaitingAuth,
 
@@ -67,6 +67,7 @@ fn store_examples() -> [StoreError; StoreError::COUNT - 2] {
     [
         EmptyKey, LongKey(0), KeyNotFound, ValueProvided, LeaseProvided, TooManyOperations, LargeTxn,
         DuplicateKey, InvalidSort, LeaseNotFound, LeaseExists, Compacted, FutureRevision, LargeResponse,
-        TooManyQuotas,
+        TooManyQuotas, NotANumber(Box::default()), NumberOverflow(Box::default()), InvalidTtl, TtlWithLease,
+        InvalidVersion,
     ]
 }

@@ -8,7 +8,7 @@ use crate::service::{
 };
 use crate::storage::{DurableStorage, SEGMENT_BYTES, ServerIdentity};
 use crate::store::AuthError;
-use crate::types::{ClusterId, NodeId, StoreFormat};
+use crate::types::{ClusterId, NodeId};
 use crate::{gossip, raft};
 
 const ID: NodeId = NodeId(1);
@@ -127,7 +127,7 @@ impl SoloCluster {
     /// Runs until the server leads its cluster.
     pub(crate) fn ready(mut self) -> SoloCluster {
         while !self.service.is_ready()
-            || self.service.replica().store().format() < StoreFormat::LATEST
+            || self.service.replica().store().format() < self.service.replica().latest_format()
         {
             assert!(self.run(10).is_empty() && self.now_ms < 60_000, "it does not become ready");
         }

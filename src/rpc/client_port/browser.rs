@@ -5,9 +5,9 @@
 //! fails, because the certificate does not match the name. In plaintext, only the `Host` header
 //! reveals it.
 //!
-//! In plaintext, a browser's GET may carry no origin at all. Such a request may wait for a key to
-//! change only if its `Referer` has the same host. Deno's `fetch` matches [`may_be_script`], so it
-//! is treated as a browser for paths below `/kv/`.
+//! In plaintext, a browser's GET may carry no origin at all. Such a request may renew a key, or
+//! wait for it to change, only if its `Referer` has the same host. Deno's `fetch` matches
+//! [`may_be_script`], so it is treated as a browser for paths below `/kv/`.
 //!
 //! Responses with values carry `application/octet-stream`, `nosniff`, `no-store` and
 //! `Cross-Origin-Resource-Policy: same-origin`, so browsers never execute them. No response makes a
@@ -39,7 +39,8 @@ pub(super) fn is_cross_origin(headers: &HeaderMap, is_encrypted: bool) -> bool {
 /// have caused it.
 ///
 /// In plaintext, the GET for an image or a frame carries no origin. The page cannot read the
-/// response, but it could time a waiting request to learn which keys exist.
+/// response, but it could time a waiting request to learn which keys exist, or keep a session
+/// alive.
 pub(super) fn hides_origin(headers: &HeaderMap) -> bool {
     let referrer = header_text(headers, "referer").and_then(|url| url.split('/').nth(2));
     let is_own_page = referrer.is_some() && referrer == header_text(headers, "host");

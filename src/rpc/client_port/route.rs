@@ -21,7 +21,7 @@ use super::timeout::parse_timeout;
 use super::{console, grpc, json};
 use crate::service::{
     ApiFamily, CallerCredential, ClientIdentity, ClientLimits, Error, GrpcCode, HealthPage,
-    KeyCall, Method, TxnLimits,
+    KeyCall, Method, MethodMode, TxnLimits,
 };
 use crate::types::StoreFormat;
 
@@ -234,8 +234,9 @@ fn route_http(
         return RequestRoute::Static(Box::new(reply::with_body(StatusCode::OK, TEXT, "")));
     } else if let Some(key) = key {
         match parse_key_call(key, head, credentials) {
-            Ok(Some(options)) if options.method.is_endless() && hides_origin(headers) => {
-                let message = "a browser may wait only for a page of this origin; use TLS, or curl";
+            Ok(Some(options)) if needs_origin(verb, options.method) && hides_origin(headers) => {
+                let message =
+                    "a browser may wait or renew only for a page of this origin; use TLS, or curl";
                 reject(StatusCode::FORBIDDEN, GrpcCode::PermissionDenied, message)
             }
             Ok(Some(options)) => return RequestRoute::Call(options),
@@ -260,6 +261,12 @@ fn route_http(
         }
     };
     RequestRoute::Rejected(Box::new(rejection))
+}
+
+/// Returns true if a call for `/kv/KEY` waits, or is a GET or HEAD that changes something. A page
+/// of any origin can make a browser send those, and need not read the response to misuse them.
+fn needs_origin(verb: &Verb, method: Method) -> bool {
+    method.is_endless() || verb.is_safe() && method.properties().mode != MethodMode::Read
 }
 
 /// Returns true if the request has a transfer coding besides the one `chunked` that hyper decodes.

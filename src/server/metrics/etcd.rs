@@ -80,7 +80,7 @@ impl EtcdMetrics {
 }
 
 /// Returns etcd's labels `grpc_method`, `grpc_service` and `grpc_type` for `method`, or `None` if
-/// etcd's API has no such method.
+/// the method is neither in etcd's API nor in `mokv.v1.KV`, which extends it.
 pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     let (service, name) = method.path()[1..].split_once('/')?;
     let kind = match method.properties().shape {

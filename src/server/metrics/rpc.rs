@@ -19,11 +19,24 @@ use crate::rpc::client_port::{CallEnd, CallObserver};
 use crate::service::{CallShape, ClientIdentity, EncodeResponse, Error, Method, Response};
 
 /// The methods that the web console plots as reads.
-const READS: [Method; 5] =
-    [Method::Get, Method::List, Method::Range, Method::RangeStream, Method::ListKeys];
+const READS: [Method; 6] = [
+    Method::Get,
+    Method::List,
+    Method::Range,
+    Method::RangeStream,
+    Method::ListKeys,
+    Method::ReadTtl,
+];
 /// The RPC methods that count as writes in the traffic charts of the server's web console.
-const WRITES: [Method; 6] =
-    [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn, Method::PutTtl];
+const WRITES: [Method; 7] = [
+    Method::Set,
+    Method::Delete,
+    Method::Put,
+    Method::DeleteRange,
+    Method::Txn,
+    Method::ExtendedTxn,
+    Method::PutTtl,
+];
 
 /// One executor's local counters for client calls.
 pub(in crate::server) struct RpcCounters {

@@ -151,6 +151,9 @@ pub struct ClientLimits {
     pub keys_per_slice: usize,
     /// The payload size of one chunk of a streamed or large response.
     pub chunk_bytes: usize,
+    /// The maximum number of leases that `LeaseLeases` lists, because they must fit into a single
+    /// response. Only the leases that belong to keys can exceed it.
+    pub max_listed_leases: usize,
 
     /// The maximum time for which a call without a deadline waits for a budget or for memory.
     pub max_wait_ms: u64,
@@ -198,13 +201,15 @@ impl ClientLimits {
     pub const SMALL_PIPELINE_BYTES: usize = 64 * KIB;
     /// The minimum interval of progress notifications, as in etcd.
     pub const MIN_PROGRESS_INTERVAL_MS: u64 = 100;
-    /// The minimum time to live of a lease, in seconds, as in etcd. A shorter one is raised to it.
+    /// The minimum time to live of a granted lease, in seconds, as in etcd. A shorter one is raised
+    /// to it.
     pub const MIN_TTL_S: i64 = crate::types::Lease::MIN_TTL_S;
     /// The longest time to live of a lease, in seconds, as in etcd.
     pub const MAX_TTL_S: i64 = crate::types::Lease::MAX_TTL_S;
-    /// The maximum number of leases. It is limited because a snapshot copies all leases without
-    /// yielding.
+    /// The maximum number of leases that do not belong to a key.
     pub const MAX_LEASES: usize = crate::types::Lease::MAX_COUNT;
+    /// The maximum number of leases in one request of `LeaseTtls`.
+    pub const MAX_LEASE_IDS: usize = 10_000;
     /// The maximum memory for listing the keys of one lease. They must fit into a single response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 
@@ -274,6 +279,7 @@ impl ClientLimits {
             small_txn_keys: 32,
             keys_per_slice: 1024,
             chunk_bytes: 128 * KIB,
+            max_listed_leases: ClientLimits::MAX_LEASES / 4 * 5,
             max_wait_ms: 60_000,
             max_receiving_ms: 120_000,
             max_unread_ms: 60_000,

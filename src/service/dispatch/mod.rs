@@ -355,6 +355,7 @@ impl ClientService {
                 // been applied.
                 RequestFailure::OutcomeUnknown => {
                     call.method().properties().mode == MethodMode::Renew
+                        || call.envelope.request.txn().is_some_and(handlers::kv::changes_no_key)
                 }
                 _ => false,
             };

@@ -174,9 +174,8 @@ impl ClientService {
     /// Begins the record of a call that proposes a write, if it will be logged.
     pub(super) fn record_proposal(&mut self, id: CallId) {
         let call = self.calls.expect_mut(id);
-        let method = call.method();
-        let is_logged = is_admin_change(method)
-            || self.shared.limits.audit_enabled && method.properties().mode == MethodMode::Write;
+        let is_logged = is_admin_change(call.method())
+            || self.shared.limits.audit_enabled && is_write(&call.envelope.request);
         if is_logged && call.trace.draft.is_none() {
             call.trace.draft = Some(draft_of(call, self.replica.store().auth()).into());
         }

@@ -16,7 +16,6 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::call::{CallInput, CallWait};
 use crate::service::call_id::CallId;
 use crate::service::handlers::txn_admission;
-use crate::service::methods::Request;
 use crate::service::offload::{OffloadedWatchers, RelayBatch, ReturnedStream};
 use crate::service::shards::messages::ExecutorMessage;
 use crate::store::PREFETCH_KEYS;
@@ -141,6 +140,5 @@ impl ClientService {
 /// `message` starts one.
 fn estimated_key(message: &ExecutorMessage) -> Option<&[u8]> {
     let ExecutorMessage::Input(_, CallInput::Open(envelope)) = message else { return None };
-    let Request::Txn(txn) = &envelope.request else { return None };
-    txn_admission::likely_key(txn)
+    txn_admission::likely_key(envelope.request.txn()?)
 }

@@ -4,6 +4,7 @@
 //! the time to wait before a retry, and whether the call took effect (`outcome`). A retry is safe
 //! without further checks only if the outcome is [`WriteOutcome::NotDone`].
 
+mod codes;
 mod quota;
 
 use strum::{IntoStaticStr, VariantArray};
@@ -13,6 +14,8 @@ use crate::escape::escape;
 use crate::replica::{NotReadyReason, RequestFailure};
 use crate::store::{AuthError, StoreError};
 use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MemberChangeError};
+pub use codes::GrpcCode;
+use codes::{change_code, store_code};
 pub use quota::PrefixQuotaError;
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
@@ -59,6 +62,13 @@ pub enum Error {
     /// The write exceeds `max-request-bytes`. Split it.
     #[error("etcdserver: request is too large")]
     RequestTooLarge,
+    /// A request to etcd's `Put` or `Txn` has a field that only `mokv.v1.KV/Txn` takes. Call that
+    /// method.
+    #[error(
+        "etcd's methods take no add, renewal or numeric comparison, and no put with ttl, \
+         remaining_ttl or version; nothing was done. Call mokv.v1.KV/Txn, or /v3/mokv/txn"
+    )]
+    MisplacedExtension,
 
     /// No leader answered in time. Retry. If it lasts, see `mokv status` and the runbook.
     #[error("no leader answered in time; nothing was done. Try again shortly")]
@@ -174,6 +184,15 @@ pub enum Error {
     /// The lease has too many keys to list. Read their range instead.
     #[error("the lease has too many keys to list; read their range instead")]
     TooManyLeasedKeys,
+    /// The cluster has too many leases for one response of `LeaseLeases`. List them in pages with
+    /// `mokv.v1.Admin/Leases`.
+    #[error(
+        "more than {0} leases are too many to list at once; call mokv.v1.Admin/Leases for pages"
+    )]
+    TooManyListedLeases(usize),
+    /// `LeaseTtls` has too many ids. Split the request.
+    #[error("a request may name {} leases; split it", ClientLimits::MAX_LEASE_IDS)]
+    TooManyLeaseIds,
     /// The key of a waiting `Lock` or `Campaign` was deleted, usually with its lease.
     #[error("mutex: session is expired")]
     SessionExpired,
@@ -324,25 +343,6 @@ pub enum OverloadCause {
     Logins,
 }
 
-/// A gRPC status code that this server sends, with its number in the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
-#[allow(missing_docs, reason = "gRPC defines them")]
-pub enum GrpcCode {
-    Unknown = 2,
-    InvalidArgument = 3,
-    DeadlineExceeded = 4,
-    NotFound = 5,
-    PermissionDenied = 7,
-    ResourceExhausted = 8,
-    FailedPrecondition = 9,
-    OutOfRange = 11,
-    Unimplemented = 12,
-    Internal = 13,
-    Unavailable = 14,
-    Unauthenticated = 16,
-}
-
 /// Says whether a failed call took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
@@ -356,9 +356,10 @@ pub enum WriteOutcome {
 /// The API of a method, which determines the texts of its errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApiFamily {
-    /// `api.KV`, `mokv.v1` and the standard services of gRPC.
+    /// `api.KV`, the rest of `mokv.v1` and the standard services of gRPC.
     Native,
-    /// etcd's v3 API, whose clients compare codes and texts.
+    /// etcd's v3 API, whose clients compare codes and texts. `mokv.v1.KV` extends it, and has the
+    /// same errors, so that a client library can handle both alike.
     Etcd,
 }
 
@@ -397,6 +398,7 @@ impl Error {
             Error::InvalidKey(_)           => (InvalidArgument,    NotDone, None,  None),
             Error::ValueTooLarge(_)        => (InvalidArgument,    NotDone, None,  None),
             Error::RequestTooLarge         => (InvalidArgument,    NotDone, None,  None),
+            Error::MisplacedExtension      => (InvalidArgument,    NotDone, None,  None),
             Error::NoLeader                => (Unavailable,        NotDone, RETRY_SOON,  Some("etcdserver: no leader")),
             Error::NotLeader(_)            => (FailedPrecondition, NotDone, None,  Some("etcdserver: not leader")),
             Error::OutcomeUnknown          => (Unavailable,        Unknown, RETRY_SOON,  Some(LEADER_FAILED)),
@@ -420,6 +422,8 @@ impl Error {
             Error::TooManyLeases           => (ResourceExhausted,  NotDone, None,  None),
             Error::TooManyEmptyLeases      => (ResourceExhausted,  NotDone, None,  None),
             Error::TooManyLeasedKeys       => (ResourceExhausted,  NotDone, None,  None),
+            Error::TooManyListedLeases(_)  => (ResourceExhausted,  NotDone, None,  None),
+            Error::TooManyLeaseIds         => (InvalidArgument,    NotDone, None,  None),
             Error::SessionExpired          => (GrpcCode::Unknown,  NotDone, None,  None),
             Error::NotElected              => (GrpcCode::Unknown,  NotDone, None,  None),
             Error::NoElectedLeader         => (GrpcCode::Unknown,  NotDone, None,  None),
@@ -499,24 +503,6 @@ impl Error {
     }
 }
 
-impl GrpcCode {
-    /// Returns the status of an HTTP response with this code, as in etcd's gateway.
-    #[must_use]
-    pub fn http_status(self) -> u16 {
-        match self {
-            GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition | GrpcCode::OutOfRange => 400,
-            GrpcCode::Unauthenticated => 401,
-            GrpcCode::PermissionDenied => 403,
-            GrpcCode::NotFound => 404,
-            GrpcCode::ResourceExhausted => 429,
-            GrpcCode::Unknown | GrpcCode::Internal => 500,
-            GrpcCode::Unimplemented => 501,
-            GrpcCode::Unavailable => 503,
-            GrpcCode::DeadlineExceeded => 504,
-        }
-    }
-}
-
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Error {
         match error {
@@ -555,63 +541,6 @@ impl From<RequestFailure> for Error {
             RequestFailure::ShuttingDown => Error::ShuttingDown,
             RequestFailure::MemoryFull => Error::MemoryFull,
         }
-    }
-}
-
-fn store_code(error: &StoreError) -> GrpcCode {
-    match error {
-        StoreError::LeaseNotFound => GrpcCode::NotFound,
-        StoreError::Auth(error) => auth_code(*error),
-        StoreError::LeaseExists => GrpcCode::FailedPrecondition,
-        StoreError::Compacted | StoreError::FutureRevision => GrpcCode::OutOfRange,
-        StoreError::LargeResponse
-        | StoreError::TooManyQuotas
-        | StoreError::PrefixQuotaExceeded(_) => GrpcCode::ResourceExhausted,
-        StoreError::EmptyKey
-        | StoreError::LongKey(_)
-        | StoreError::KeyNotFound
-        | StoreError::ValueProvided
-        | StoreError::LeaseProvided
-        | StoreError::TooManyOperations
-        | StoreError::LargeTxn
-        | StoreError::DuplicateKey
-        | StoreError::InvalidSort => GrpcCode::InvalidArgument,
-    }
-}
-
-fn auth_code(error: AuthError) -> GrpcCode {
-    use AuthError::*;
-    match error {
-        InvalidAuthToken => GrpcCode::Unauthenticated,
-        PermissionDenied => GrpcCode::PermissionDenied,
-        RootUserMissing | RootRoleMissing | UserExists | UserNotFound | RoleExists
-        | RoleNotFound | RoleNotGranted | PermissionNotGranted => GrpcCode::FailedPrecondition,
-        UserEmpty
-        | OldAuthRevision
-        | RoleEmpty
-        | AuthFailed
-        | PermissionNotGiven
-        | InvalidAuthManagement
-        | LongName
-        | LongPermission
-        | LongPassword
-        | InvalidPasswordHash => GrpcCode::InvalidArgument,
-        TooManyRoles | TooManyPermissions | TooManyUsers => GrpcCode::ResourceExhausted,
-    }
-}
-
-fn change_code(error: MemberChangeError) -> GrpcCode {
-    use MemberChangeError::*;
-    match error {
-        Unhealthy => GrpcCode::Unavailable,
-        NoSuchMember => GrpcCode::NotFound,
-        InvalidUrls => GrpcCode::InvalidArgument,
-        UrlExists
-        | NotLearner
-        | LearnerNotReady
-        | LastVoter
-        | TooManyMembers
-        | MemberChangeError::NonVoter => GrpcCode::FailedPrecondition,
     }
 }
 

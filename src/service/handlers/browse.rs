@@ -142,6 +142,7 @@ impl CallStream<BrowseRequest, BrowseResponse> for BrowseStream {
             revision: self.start_revision.0,
             history_bytes: store.history_bytes() as u64,
             quotas: std::mem::take(&mut self.quotas),
+            lease_bytes: store.lease_bytes() as u64,
         };
         // The call has already reserved at least this amount, so this only shrinks the reservation
         // and never waits.

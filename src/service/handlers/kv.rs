@@ -1,4 +1,4 @@
-//! Handles `etcdserverpb.KV`, except for `Range`.
+//! Handles `etcdserverpb.KV`, except for `Range`, and `mokv.v1.KV/Txn`, which extends its `Txn`.
 //!
 //! Every write of this API is logically a transaction. A *plain* put or delete, which has one key
 //! and no options, goes into the Raft log as a smaller command, the same as in mökv's own API
@@ -11,7 +11,7 @@
 
 use super::chunked_response::max_memory_bytes;
 use super::large_txn::{LargeDelete, LargeQuery};
-use super::txn_admission::{admit, check, command, estimate};
+use super::txn_admission::{admit, check, command, estimate, require_format_for};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, ResponseHeader, TxnRequest, TxnResponse};
@@ -37,7 +37,8 @@ pub(crate) fn put(
 /// Returns the short command for a valid put without options, or `None` if the put needs a
 /// transaction.
 pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
-    let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+    // The other fields are extensions, which `Method::decode` has rejected.
+    let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease, .. } = request;
     let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
     let is_large = value.len() > MAX_VALUE_BYTES || key.len() + value.len() > limits.bytes;
 
@@ -132,6 +133,7 @@ fn query(
     let limits = &cx.shared.limits;
     check(request, limits.txn)?;
     cx.wait_until_readable(ReadConsistency::stale_if(is_serializable(request)))?;
+    require_format_for(request, cx)?;
 
     let estimate = estimate(request, 4 * limits.keys_per_slice, cx)?;
     cx.reserve(
@@ -153,9 +155,12 @@ fn query(
     Ok(HandlerReply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
 }
 
-/// Commits the transaction of a `Txn` call, and waits until it is applied. If the transport has
-/// already encoded the transaction for the log, uses that encoding.
-fn commit_request(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<TxnResponse> {
+/// Commits the transaction that is the call's request, and waits until it is applied. If the
+/// transport has already encoded the transaction for the log, uses that encoding.
+pub(super) fn commit_request(
+    request: &TxnRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<TxnResponse> {
     if cx.state.is_txn_encoded && cx.state.applied.is_none() {
         admit(request, cx)?;
         return Err(Suspend::WaitForCommit(CallWrite::EncodedTxn(cx.state.caller.user?)));
@@ -213,6 +218,25 @@ pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
         && operations.all(|operation| {
             matches!(&operation.request, Some(Request::RequestRange(range)) if range.serializable)
         })
+}
+
+/// Returns whether a transaction at most reads keys and renews their leases, in all its branches.
+/// Like any renewal, it is then safe to repeat, and has no line in the audit log.
+pub(crate) fn changes_no_key(request: &TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).all(|operation| match &operation.request {
+        Some(Request::RequestRange(_) | Request::RequestRenew(_)) => true,
+        Some(Request::RequestTxn(txn)) => changes_no_key(txn),
+        Some(Request::RequestPut(_) | Request::RequestAdd(_) | Request::RequestDeleteRange(_))
+        | None => false,
+    })
+}
+
+/// Returns the put of a transaction that has no other operation, in either branch.
+pub(crate) fn only_put(request: &TxnRequest) -> Option<&pb::PutRequest> {
+    let (([only], []) | ([], [only])) = (&request.success[..], &request.failure[..]) else {
+        return None;
+    };
+    if let Some(Request::RequestPut(put)) = &only.request { Some(put) } else { None }
 }
 
 fn is_storable(key: &[u8]) -> bool {

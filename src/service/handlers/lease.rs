@@ -1,5 +1,5 @@
-//! Handles `etcdserverpb.Lease`. Renewals go through the log like writes, so any member can serve
-//! all of these calls.
+//! Handles `etcdserverpb.Lease` and `mokv.v1.KV/LeaseTtls`. Renewals go through the log like
+//! writes, so any member can serve all of these calls.
 //!
 //! A renewal may be *deferred*: held back briefly, so that the renewals of many clients share one
 //! commit (`admission/renewals.rs`). Long lists are built in *time slices*, which are bounded runs
@@ -11,6 +11,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use bytes::Bytes;
 
 use crate::proto::etcdserverpb::{self as pb, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use crate::proto::mokv::v1::{LeaseTtl, LeaseTtlsRequest, LeaseTtlsResponse};
 use crate::service::admission::limits::ClientLimits;
 use crate::service::context::{
     BudgetKind, CallStream, HandlerContext, HandlerReply, HandlerResult, ReadConsistency,
@@ -62,9 +63,12 @@ pub(crate) fn grant(
 /// Quotas do not count leases, so without these limits one user's leases could block the puts and
 /// locks of other users. The limits need not be exact, so the member that receives the call checks
 /// them before proposing. Grants in flight are not counted, but the limits leave headroom for them.
+///
+/// The leases that belong to keys do not count, because quotas and the memory limit bound those
+/// keys.
 fn check_share(user: UserId, cx: &HandlerContext<'_>) -> Result<(), Error> {
     let store = cx.replica.store();
-    let count = store.lease_count();
+    let count = store.ordinary_lease_count();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_DIVISOR < count;
 
     // With access control, a user that holds 1% or more of all leases is rejected at 90% of
@@ -109,6 +113,17 @@ pub(crate) fn time_to_live(
         })),
         false => HandlerReply::Done(describe(request.id, cx)),
     })
+}
+
+pub(crate) fn ttls(
+    request: &LeaseTtlsRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<LeaseTtlsRequest, LeaseTtlsResponse>> {
+    cx.wait_until_readable(ReadConsistency::Linearizable)?;
+    cx.reserve(BudgetKind::ResponseBytes, request.ids.len() * LISTED_BYTES)?;
+
+    let leases = Vec::with_capacity(request.ids.len());
+    Ok(HandlerReply::Stream(Box::new(LeaseTtlStream { ids: request.ids.clone(), leases })))
 }
 
 pub(crate) fn leases(
@@ -214,6 +229,37 @@ impl CallStream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for Lea
     }
 }
 
+/// Serves `LeaseTtls`. Looks up a bounded number of the leases in each time slice.
+struct LeaseTtlStream {
+    ids: Vec<i64>,
+    /// The results for the first of `ids`.
+    leases: Vec<LeaseTtl>,
+}
+
+impl CallStream<LeaseTtlsRequest, LeaseTtlsResponse> for LeaseTtlStream {
+    fn next(
+        &mut self,
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<StreamStep<LeaseTtlsResponse>> {
+        cx.wait_for_time_slice()?;
+        cx.wait_until_caught_up()?;
+
+        for id in self.ids[self.leases.len()..].iter().take(cx.shared.limits.keys_per_slice) {
+            self.leases.push(cx.replica.store().lease(*id).map_or_default(|lease| LeaseTtl {
+                granted_ttl: lease.ttl_s.cast_signed(),
+                remaining_ms: cx.replica.lease_left_ms(lease),
+                belongs_to_key: lease.belongs_to_key(),
+            }));
+        }
+        if self.leases.len() < self.ids.len() {
+            return Err(Suspend::Yield);
+        }
+
+        let leases = std::mem::take(&mut self.leases);
+        Ok(StreamStep::Last(LeaseTtlsResponse { header: Some(cx.replica.header()), leases }))
+    }
+}
+
 /// Lists the leases in the order of their expiry.
 ///
 /// Renewals change that order between time slices, so the leases are visited by id and then sorted.
@@ -237,8 +283,13 @@ impl LeaseListStream {
     /// Collects a bounded number of further leases in `unsorted`, and checks that the caller may
     /// see them. If more remain, yields so that other calls can run.
     fn visit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
-        let bytes = cx.replica.store().lease_count() * LISTED_BYTES;
-        cx.reserve(BudgetKind::ResponseBytes, bytes)?;
+        // The list also keeps the leases that have ended since they were visited.
+        let list_len = cx.replica.store().lease_count().max(self.unsorted.len());
+        let max_len = cx.shared.limits.max_listed_leases;
+        if list_len > max_len {
+            return Err(Error::TooManyListedLeases(max_len).into());
+        }
+        cx.reserve(BudgetKind::ResponseBytes, list_len * LISTED_BYTES)?;
 
         let permissions = cx.permissions()?;
         let store = cx.replica.store();

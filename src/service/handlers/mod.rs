@@ -17,6 +17,7 @@ pub(super) mod key_ttl;
 pub(super) mod kv;
 mod large_txn;
 pub(super) mod lease;
+mod legacy_ttl;
 pub(super) mod lock;
 pub(super) mod maintenance;
 pub(super) mod native;

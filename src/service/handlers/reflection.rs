@@ -249,6 +249,7 @@ mod tests {
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",
                 "mokv.v1.Admin",
+                "mokv.v1.KV",
                 "mokv.v1.Pipeline",
                 "v3electionpb.Election",
                 "v3lockpb.Lock",

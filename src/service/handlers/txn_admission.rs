@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::service::context::{BudgetKind, HandlerContext, HandlerResult, ReadConsistency};
 use crate::service::error::Error;
-use crate::store::{TxnCost, TxnLimits, check_txn, deletes_own_put, is_read_only};
+use crate::store::{TxnCost, TxnLimits, check_txn, deletes_own_put, has_extensions, is_read_only};
 use crate::types::{Command, StoreFormat};
 
 /// The maximum number of in-flight transactions whose cost could not be estimated reliably. To
@@ -57,7 +57,7 @@ pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
         Some(Request::RequestPut(put)) => !put.ignore_value,
         Some(Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
         Some(Request::RequestTxn(txn)) => names_single_keys(txn),
-        None => true,
+        Some(Request::RequestAdd(_) | Request::RequestRenew(_)) | None => true,
     };
     request.compare.iter().all(|compare| compare.range_end.is_empty())
         && request.success.iter().chain(&request.failure).all(is_single)
@@ -66,7 +66,29 @@ pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
 /// Returns the key that estimating a transaction will probably look up, so that it can be
 /// prefetched.
 pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
-    Some(&request.compare.first()?.key)
+    let read_key = || {
+        request.success.iter().find_map(|operation| match &operation.request {
+            Some(Request::RequestRange(range)) => Some(&range.key[..]),
+            _ => None,
+        })
+    };
+    request.compare.first().map(|compare| &compare.key[..]).or_else(read_key)
+}
+
+/// Fails if a transaction needs a later format than the store has. A member of an older release
+/// would ignore the fields that it does not know, and reach a different result.
+pub(super) fn require_format_for(
+    request: &TxnRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<()> {
+    let format = cx.replica.store().format();
+    if format < StoreFormat::EXTENDED_TXNS && has_extensions(request) {
+        cx.require_format(StoreFormat::EXTENDED_TXNS)
+    } else if format < StoreFormat::PUT_THEN_DELETE && deletes_own_put(request) {
+        cx.require_format(StoreFormat::PUT_THEN_DELETE)
+    } else {
+        Ok(())
+    }
 }
 
 /// Estimates the keys that a transaction will visit and the size of its response, so that both can
@@ -86,15 +108,13 @@ pub(super) fn estimate(
 }
 
 /// Waits until the call holds the budgets for the keys that a write transaction may visit, and for
-/// its response.
+/// its response. Every transaction of a client passes here on its way to the log, also in a group.
 pub(crate) fn admit(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     if !cx.replica.has_caught_up() {
         // The estimate depends on the data, so this member must catch up first.
         cx.wait_until_readable(ReadConsistency::Linearizable)?;
     }
-    if cx.replica.store().format() < StoreFormat::PUT_THEN_DELETE && deletes_own_put(request) {
-        cx.require_format(StoreFormat::PUT_THEN_DELETE)?;
-    }
+    require_format_for(request, cx)?;
 
     let store = cx.replica.store();
     let limits = &cx.shared.limits;

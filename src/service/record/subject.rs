@@ -15,12 +15,9 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion::CreateRequest;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::service::handlers::browse;
-use crate::service::handlers::key_ttl::PutTtlRequest;
+use crate::service::handlers::{browse, kv};
 use crate::service::methods::{Method, MethodMode, Request, RequiredPermission};
-use crate::store::{
-    ApplyOutcome, AuthStore, CommandEffect, EventCursor, ExpiredLease, Store, is_read_only,
-};
+use crate::store::{ApplyOutcome, AuthStore, CommandEffect, EventCursor, ExpiredLease, Store};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The maximum number of keys and ranges in a record.
@@ -59,9 +56,9 @@ pub struct KeySpan<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum SpanOperation {
-    /// A read, a compare or a watch.
+    /// A read, a compare, a watch or the renewal of a key.
     Read,
-    /// A put. For a lock or a campaign, the span is the name of the lock or election.
+    /// A put or an add. For a lock or a campaign, the span is the name of the lock or election.
     Put,
     /// A delete.
     Delete,
@@ -84,7 +81,7 @@ impl<'a> KeySpan<'a> {
 impl CallSubject {
     pub(in crate::service) fn of(request: &Request) -> CallSubject {
         let mut subject = CallSubject::default();
-        let is_write = txn_of(request).is_some_and(|txn| !is_read_only(txn));
+        let is_write = request.txn().is_some_and(|txn| !kv::changes_no_key(txn));
         visit_spans(request, &mut |span| {
             if is_write { subject.add_unless_read(span) } else { subject.add_span(span) }
         });
@@ -167,7 +164,7 @@ impl CallSubject {
                 false
             }
             (CommandEffect::Txn(response), _) => {
-                if let Some(txn) = txn_of(request) {
+                if let Some(txn) = request.txn() {
                     // List only the writes of the branch that was executed.
                     self.spans = Vec::new();
                     self.omitted = 0;
@@ -194,18 +191,11 @@ impl CallSubject {
     }
 }
 
-fn txn_of(request: &Request) -> Option<&TxnRequest> {
-    match request {
-        Request::Txn(txn) | Request::PutTtl(PutTtlRequest { txn, .. }) => Some(txn),
-        _ => None,
-    }
-}
-
-/// Returns whether a request may change anything.
+/// Returns whether a request may change anything but the remaining time of leases.
 pub(in crate::service) fn is_write(request: &Request) -> bool {
-    match request {
-        Request::Txn(txn) => !is_read_only(txn),
-        _ => request.method().properties().mode == MethodMode::Write,
+    match request.txn() {
+        Some(txn) => !kv::changes_no_key(txn),
+        None => request.method().properties().mode == MethodMode::Write,
     }
 }
 
@@ -236,10 +226,12 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(KeySp
         Request::Set(set) => (Put, set.key.as_bytes(), &[]),
         Request::Delete(delete) => (Delete, delete.key.as_bytes(), &[]),
         Request::List(()) => (Read, &[0], &[0]),
-        Request::Range(range) | Request::RangeStream(range) => (Read, &range.key, &range.range_end),
+        Request::Range(range) | Request::RangeStream(range) | Request::ReadTtl(range) => {
+            (Read, &range.key, &range.range_end)
+        }
         Request::Put(put) => (Put, &put.key, &[]),
         Request::DeleteRange(delete) => (Delete, &delete.key, &delete.range_end),
-        _ if let Some(txn) = txn_of(request) => return visit_txn(txn, None, visit),
+        _ if let Some(txn) = request.txn() => return visit_txn(txn, None, visit),
         Request::RenewKey(renew) => (Read, &renew.key, &[]),
         Request::ListKeys(list) | Request::WaitKeys(list) => {
             let [key, range_end] = list.bounds().map(Cow::Owned);
@@ -294,6 +286,12 @@ fn visit_txn<'a>(
                 Some(Step::RequestPut(put)) => {
                     visit(KeySpan::new(SpanOperation::Put, &put.key, &[]))
                 }
+                Some(Step::RequestAdd(add)) => {
+                    visit(KeySpan::new(SpanOperation::Put, &add.key, &[]))
+                }
+                Some(Step::RequestRenew(renew)) => {
+                    visit(KeySpan::new(SpanOperation::Read, &renew.key, &[]))
+                }
                 Some(Step::RequestDeleteRange(delete)) => {
                     visit(KeySpan::new(SpanOperation::Delete, &delete.key, &delete.range_end));
                 }
@@ -317,10 +315,10 @@ fn visit_txn<'a>(
 /// Returns the numbers of keys that a transaction has put and has deleted.
 fn count_changes(response: &TxnResponse) -> (u64, u64) {
     let counts = response.responses.iter().map(|result| match &result.response {
-        Some(Answer::ResponsePut(_)) => (1, 0),
+        Some(Answer::ResponsePut(_) | Answer::ResponseAdd(_)) => (1, 0),
         Some(Answer::ResponseDeleteRange(delete)) => (0, delete.deleted.cast_unsigned()),
         Some(Answer::ResponseTxn(inner)) => count_changes(inner),
-        Some(Answer::ResponseRange(_)) | None => (0, 0),
+        Some(Answer::ResponseRange(_) | Answer::ResponseRenew(_)) | None => (0, 0),
     });
     counts.fold((0, 0), |(all_puts, all_deleted), (puts, deleted)| {
         (all_puts + puts, all_deleted + deleted)
@@ -369,7 +367,9 @@ fn facts(request: &Request) -> Vec<(&'static str, String)> {
             vec![("member", transfer.to.clone())]
         }
         Request::LeaseGrant(grant) => vec![("ttl", grant.ttl.to_string()), lease(grant.id)],
-        Request::PutTtl(put) => vec![("ttl", put.ttl_s.to_string())],
+        Request::PutTtl(txn) if let Some(ttl_s) = kv::only_put(txn).and_then(|put| put.ttl) => {
+            vec![("ttl", ttl_s.to_string())]
+        }
         Request::LeaseRevoke(revoke) => vec![lease(revoke.id)],
         Request::Put(put) if put.lease != 0 => vec![lease(put.lease)],
         Request::Lock(LockRequest { lease: id, .. })

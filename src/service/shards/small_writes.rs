@@ -40,6 +40,10 @@ pub(super) fn response(
             Response::DeleteRange(MessageChunk::Whole(kv::delete_response(header, effect)))
         }
         Request::Txn(_) => Response::Txn(MessageChunk::Whole(kv::txn_response(header, effect)?)),
+        Request::ExtendedTxn(_) => {
+            Response::ExtendedTxn(MessageChunk::Whole(kv::txn_response(header, effect)?))
+        }
+        Request::PutTtl(_) => Response::PutTtl(kv::txn_response(header, effect)?),
         _ => unreachable!("no other request joins a group"),
     })
 }

@@ -37,7 +37,6 @@ use crate::service::call::{CallEnvelope, CallOutput};
 use crate::service::call_id::CallId;
 use crate::service::context::CallWrite;
 use crate::service::handlers::txn_admission::{MAX_ENCODED_BYTES, names_single_keys};
-use crate::service::methods::Request;
 use crate::store::{CommandEffect, TxnLimits};
 use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
 
@@ -114,10 +113,7 @@ pub(in crate::service) struct WriteResult {
 impl SmallWrite {
     /// Returns the request if it is a transaction, whose cost the service must estimate.
     pub(in crate::service) fn txn(&self) -> Option<&TxnRequest> {
-        match self.is_txn.then(|| &self.envelope.request)? {
-            Request::Txn(txn) => Some(txn),
-            _ => unreachable!("the request is a transaction"),
-        }
+        if self.is_txn { self.envelope.request.txn() } else { None }
     }
 }
 
@@ -129,11 +125,11 @@ impl GroupableWrite {
         envelope: Arc<CallEnvelope>,
         limits: TxnLimits,
     ) -> Result<GroupableWrite, Arc<CallEnvelope>> {
-        let command = match &envelope.request {
-            Request::Txn(txn) if envelope.is_txn_encoded() && names_single_keys(txn) => {
+        let command = match envelope.request.txn() {
+            Some(txn) if envelope.is_txn_encoded() && names_single_keys(txn) => {
                 Some(CallWrite::EncodedTxn(UserId::NOBODY))
             }
-            request => small_writes::command(request, limits).map(CallWrite::Command),
+            _ => small_writes::command(&envelope.request, limits).map(CallWrite::Command),
         };
         let Some(command) = command else { return Err(envelope) };
 

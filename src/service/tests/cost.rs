@@ -510,13 +510,18 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
         pb::MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false }
             .encode_to_vec()
     };
+    let ids =
+        |count| crate::proto::mokv::v1::LeaseTtlsRequest { ids: vec![7; count] }.encode_to_vec();
     for (method, message, expected) in [
         (Method::Txn, empty(limits.max_total_operations()).encode_to_vec(), Ok(())),
         (Method::Txn, nested(empty(1)).encode_to_vec(), Ok(())),
         (Method::Txn, nested(empty(33)).encode_to_vec(), Ok(())),
         (Method::Txn, empty(100_000).encode_to_vec(), too_many.clone()),
         (Method::Txn, nested(nested(empty(30))).encode_to_vec(), too_many.clone()),
+        (Method::ExtendedTxn, empty(100_000).encode_to_vec(), too_many.clone()),
         (Method::Txn, group, too_many),
+        (Method::LeaseTtls, ids(10_000), Ok(())),
+        (Method::LeaseTtls, ids(10_001), Err(Error::TooManyLeaseIds)),
         (Method::MemberAdd, urls(1000), Ok(())),
         (
             Method::MemberAdd,

@@ -223,7 +223,7 @@ fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
     }
     assert_eq!(solo.call_as(alice.clone(), grant()), Err(Error::TooManyEmptyLeases));
 
-    assert_eq!(solo.call_as(alice, Request::Put(put(0, 100))), Ok(()));
+    assert_eq!(solo.call_as(alice.clone(), Request::Put(put(0, 100))), Ok(()));
     assert_eq!(
         solo.call_as(root, Request::Lock(LockRequest { name: "l".into(), lease: 0 })),
         Ok(())
@@ -232,6 +232,9 @@ fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
     let owned_by =
         |name| store.lease_ids().filter(|id| store.lease_owner(*id) == Some(name)).count();
     assert_eq!((owned_by("root"), owned_by("alice")), (1, store.lease_count() - 1));
+
+    let expiring = super::plain_keys::plain(KeyVerb::Put, "k?ttl=60");
+    assert_eq!(solo.call_as(alice, expiring), Ok(()), "a key lease has no such limit");
 }
 
 #[test]

@@ -5,11 +5,14 @@ mod auth;
 mod await_auth;
 mod browse;
 mod cost;
+mod counters;
 mod denials;
+mod expiring_keys;
 mod forwarded;
 mod groups;
 mod large;
 mod leases;
+mod legacy_ttl;
 mod locks;
 mod plain_keys;
 mod quotas;
@@ -31,6 +34,7 @@ use super::*;
 use crate::proto::api;
 use crate::proto::etcdserverpb::request_op::Request as Operation;
 use crate::proto::etcdserverpb::{self as pb, RangeRequest, RangeResponse};
+use crate::proto::mokv::v1::{AddRequest, RenewRequest};
 use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 const HEAD: CallHead = CallHead {
@@ -143,6 +147,19 @@ fn all_keys() -> RangeRequest {
 fn txn(operation: Operation) -> Request {
     let success = vec![pb::RequestOp { request: Some(operation) }];
     Request::Txn(pb::TxnRequest { success, ..Default::default() })
+}
+
+fn extended_txn(operations: impl IntoIterator<Item = Operation>) -> Request {
+    let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
+    Request::ExtendedTxn(pb::TxnRequest { success, ..Default::default() })
+}
+
+fn add_op(key: &'static str, amount: i64) -> Operation {
+    Operation::RequestAdd(AddRequest { key: key.into(), amount, ttl: None })
+}
+
+fn renew_op(key: &'static str) -> Operation {
+    Operation::RequestRenew(RenewRequest { key: key.into() })
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests the long polls, TTLs and logins of `/kv/`. `rpc/client_port/tests/gateway` tests their
+//! Tests the long polls, renewals and logins of `/kv/`. `rpc/client_port/tests/gateway` tests their
 //! HTTP side.
 
 use std::assert_matches;
@@ -11,9 +11,16 @@ use super::*;
 use crate::proto::authpb::permission::Type;
 use crate::store::AuthError::{AuthFailed, InvalidAuthToken, PermissionDenied};
 
-fn conditional(verb: KeyVerb, target: &str, if_match: Option<&[u8]>) -> Request {
+pub(super) fn conditional(verb: KeyVerb, target: &str, if_match: Option<&[u8]>) -> Request {
+    request_of(&key_call(verb, target, if_match))
+}
+
+fn key_call(verb: KeyVerb, target: &str, if_match: Option<&[u8]>) -> KeyCall {
     let (key, query) = target.split_once('?').map_or((target, None), |it| (it.0, Some(it.1)));
-    let call = KeyCall::parse(verb, key.as_bytes(), query, if_match, None).unwrap();
+    KeyCall::parse(verb, key.as_bytes(), query, if_match, None).unwrap()
+}
+
+fn request_of(call: &KeyCall) -> Request {
     call.method().decode(call.request("value".into()), TxnLimits::DEFAULT).unwrap()
 }
 
@@ -30,7 +37,22 @@ fn compact(revision: u64) -> Request {
 }
 
 impl SoloCluster {
-    fn begin_as(&mut self, slot: usize, credential: &CallerCredential, request: Request) {
+    /// Makes a call of `/kv/` with a small response, and returns the reply for its HTTP client.
+    pub(super) fn http(&mut self, verb: KeyVerb, target: &str) -> Result<KeyReply, Error> {
+        let call = key_call(verb, target, None);
+        self.begin_as(0, &ROOT, request_of(&call));
+        match (0..100).find_map(|_| self.run(1).pop()) {
+            Some((_, CallOutput::End(result))) => Ok(call.reply(&result?.unwrap())),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(super) fn begin_as(
+        &mut self,
+        slot: usize,
+        credential: &CallerCredential,
+        request: Request,
+    ) {
         self.input(
             slot,
             CallInput::open(CallHead { credential: credential.clone(), ..HEAD }, request),
@@ -48,7 +70,7 @@ impl SoloCluster {
 
     /// Returns the number of keys in the response to the long poll, or `None` if it is still
     /// waiting. All other calls must succeed.
-    fn waited(&mut self, elapsed_ms: u64) -> Option<Result<usize, Error>> {
+    pub(super) fn waited(&mut self, elapsed_ms: u64) -> Option<Result<usize, Error>> {
         let mut answer = None;
         for _ in 0..elapsed_ms / 10 + 3 {
             for (call, output) in self.run(10) {
@@ -65,13 +87,7 @@ impl SoloCluster {
         answer
     }
 
-    /// Makes a put of the key `k`, and returns the lease that the key then has.
-    fn lease_after(&mut self, request: Request) -> i64 {
-        self.call_as(ROOT, request).unwrap();
-        self.service.replica.get(b"k").unwrap().fields().lease
-    }
-
-    fn waited_after(&mut self, request: Request) -> Option<Result<usize, Error>> {
+    pub(super) fn waited_after(&mut self, request: Request) -> Option<Result<usize, Error>> {
         self.begin_as(0, &ROOT, request);
         self.waited(0)
     }
@@ -167,92 +183,6 @@ fn a_wait_ends_with_its_permission_or_password_and_shows_no_later_write() {
 }
 
 #[test]
-fn a_put_that_is_rejected_or_cancelled_leaves_no_lease() {
-    let (mut solo, alice) = with_auth_and_limits(ClientLimits::default());
-    let leases = |solo: &SoloCluster| solo.service.replica.store().lease_count();
-    solo.call_as(alice.clone(), conditional(KeyVerb::Put, "k?ttl=1h", Some(b"*"))).unwrap();
-    assert_eq!(leases(&solo), 0);
-
-    for is_cancelled in [true, false] {
-        solo.begin_as(STREAM, &alice, plain(KeyVerb::Put, "k?ttl=1h"));
-        assert_eq!(solo.service.pending_writes(), 1, "the grant is in flight");
-        if is_cancelled {
-            solo.input(STREAM, CallInput::Cancel);
-            assert_eq!(solo.waited(0), None);
-        } else {
-            assert_eq!(solo.waited_after(revoke("k", "l")), Some(Err(PermissionDenied.into())));
-        }
-        assert_eq!((leases(&solo), solo.service.replica.get(b"k")), (0, None));
-    }
-}
-
-#[test]
-fn a_rewritten_key_keeps_one_lease_which_only_accepted_puts_renew() {
-    let mut solo = ready(ClientLimits::default());
-    let put = |tag: Option<&str>| conditional(KeyVerb::Put, "k?ttl=1", tag.map(str::as_bytes));
-    let lease = solo.lease_after(put(None));
-
-    for tag in [None, Some("\"3\""), Some("*"), Some("\"1\", \"5\""), None] {
-        solo.waited(1_000);
-        assert_eq!(solo.lease_after(put(tag)), lease, "{tag:?}");
-        assert_eq!(solo.service.replica.store().lease_count(), 1);
-    }
-    assert_eq!(solo.service.replica.get(b"k").unwrap().fields().writes, 6);
-
-    for _ in 0..4 {
-        solo.waited(1_000);
-        solo.call_as(ROOT, put(Some("\"2\""))).unwrap();
-    }
-    assert_eq!(solo.service.replica.get(b"k"), None);
-}
-
-#[test]
-fn a_put_keeps_no_lease_of_a_client_of_another_key_or_with_another_time() {
-    let mut solo = ready(ClientLimits::default());
-    let put = || plain(KeyVerb::Put, "k?ttl=60");
-    let attach = |key: &'static str, lease| {
-        Request::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() })
-    };
-
-    solo.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();
-    assert_ne!(solo.lease_after(attach("k", 7)), solo.lease_after(put()));
-    assert_ne!(solo.lease_after(plain(KeyVerb::Put, "k?ttl=61")), solo.lease_after(put()));
-
-    let shared = solo.lease_after(put());
-    assert_ne!(solo.lease_after(attach("other", shared)), solo.lease_after(put()));
-
-    solo.call::<()>(plain(KeyVerb::Put, "other?ttl=60")).unwrap();
-    assert_ne!(solo.service.replica.get(b"other").unwrap().fields().lease, shared);
-}
-
-#[test]
-fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
-    let mut solo = ready(ClientLimits::default());
-    let put = || plain(KeyVerb::Put, "k?ttl=60");
-    let lease = solo.lease_after(put());
-    let present = |solo: &mut SoloCluster| {
-        assert_eq!(solo.waited(50), None);
-        solo.service.replica.get(b"k").unwrap().fields().lease
-    };
-
-    // Both puts find the revision that their precondition names, so one of them fails only at
-    // apply.
-    for slot in [0, 1] {
-        solo.begin_as(slot, &ROOT, conditional(KeyVerb::Put, "k?ttl=60", Some(b"\"2\"")));
-    }
-    assert_eq!(present(&mut solo), lease);
-
-    solo.begin_as(0, &ROOT, put());
-    solo.input(0, CallInput::Cancel);
-    assert_eq!(present(&mut solo), lease);
-
-    solo.begin_as(0, &ROOT, put());
-    solo.begin_as(1, &ROOT, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: lease }));
-    assert_ne!(present(&mut solo), lease);
-    assert_eq!(solo.service.replica.store().lease_count(), 1);
-}
-
-#[test]
 fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_time_slice() {
     let mut solo = ready(ClientLimits::default());
     solo.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();
@@ -285,7 +215,8 @@ fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_rejected_put() {
     assert_eq!(error, Some(Error::MemoryFull));
 
     assert_eq!(solo.call::<()>(plain(KeyVerb::Put, "b?ttl=1h")), Err(Error::MemoryFull));
-    assert_eq!(solo.call(plain(KeyVerb::Post, "a?renew")), Ok(true));
+    assert_eq!(solo.call(plain(KeyVerb::Post, "a?renew")), Ok(3_600_i64));
+    assert_eq!(solo.http(KeyVerb::Get, "a?renew").unwrap().ttl_s, Some(3_600));
     assert_eq!(solo.service.replica.store().lease_count(), 1);
 }
 

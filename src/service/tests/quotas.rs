@@ -102,6 +102,7 @@ fn every_kind_of_put_is_rejected_and_leaves_neither_a_revision_nor_a_lease() {
         Request::Txn(branches(vec![Operation::RequestDeleteRange(range), new()], vec![])),
         plain(KeyVerb::Put, "a/new"),
         plain(KeyVerb::Put, "a/new?ttl=60"),
+        plain(KeyVerb::Post, "a/new?add=1&ttl=60"),
         Request::Lock(LockRequest { name: "a".into(), lease: 1 }),
         Request::Lock(LockRequest { name: "a".into(), lease: 0 }),
         Request::Campaign(CampaignRequest { name: "a".into(), lease: 1, value: "v".into() }),
@@ -285,6 +286,7 @@ fn above_the_quota_of_the_store_only_puts_that_add_nothing_pass() {
     )
     .ready();
     solo.call::<()>(plain(KeyVerb::Put, "alive?ttl=60")).unwrap();
+    solo.call::<()>(extended_txn([add_op("n", 8)])).unwrap();
     solo.call::<()>(Request::Put(sized("flag", 200))).unwrap();
     solo.call::<()>(Request::Put(sized("filler", 2_000))).unwrap();
 
@@ -295,6 +297,9 @@ fn above_the_quota_of_the_store_only_puts_that_add_nothing_pass() {
         (txn(flag(150)), true),
         (Request::Txn(branches(vec![flag(150)], vec![flag(151)])), false),
         (plain(KeyVerb::Put, "alive?ttl=60"), true),
+        (plain(KeyVerb::Get, "alive?renew"), true),
+        (extended_txn([add_op("n", 1)]), true),
+        (extended_txn([add_op("n", 1)]), false),
         (Request::Put(sized("new", 131)), false),
         (Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 0 }), false),
     ] {

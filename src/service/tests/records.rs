@@ -2,6 +2,7 @@
 //! files and `mokv top`.
 
 use super::auth::{ROOT, login, with_auth_and_limits};
+use super::plain_keys::plain;
 use super::*;
 use crate::proto::mokv::v1;
 use crate::types::Revision;
@@ -98,6 +99,29 @@ fn a_write_has_a_revision_only_if_it_changed_a_key() {
             "- Put Put k00002 lease=a: Ok at 5, 0 deleted",
             "- LeaseRevoke Delete k00002 lease=a: Ok at 6, 1 deleted",
             "- LeaseRevoke lease=b: Ok",
+        ]
+    );
+}
+
+#[test]
+fn adds_and_puts_with_a_time_to_live_are_audited_as_puts_and_renewals_not_at_all() {
+    let mut solo = ready(audited());
+    for request in [
+        plain(KeyVerb::Put, "k?ttl=1h"),
+        plain(KeyVerb::Get, "k?renew"),
+        extended_txn([renew_op("k"), add_op("n", 7)]),
+        plain(KeyVerb::Post, "n?add=1&max=7"),
+        extended_txn([add_op("k", 1)]),
+    ] {
+        let _ = solo.call::<()>(request);
+    }
+    assert_eq!(
+        solo.lines(LogReason::Audit),
+        [
+            "- PutTtl Put k ttl=3600: Ok at 2, 0 deleted",
+            "- ExtendedTxn Put n: Ok at 3, 0 deleted",
+            "- ExtendedTxn: Ok",
+            "- ExtendedTxn Put k: Failed(\"NOT_A_NUMBER\")",
         ]
     );
 }

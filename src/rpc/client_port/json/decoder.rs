@@ -7,7 +7,7 @@ use prost::Message;
 use prost_reflect::{DeserializeOptions, DynamicMessage, Kind};
 use serde_json::Value;
 
-use super::schema::describe;
+use super::schema::request_type;
 use crate::service::{CallShape, Error, Method, TxnLimits};
 
 /// The maximum number of JSON values in a message, per operation that a transaction may have. The
@@ -159,7 +159,7 @@ impl JsonDecoder {
 
 /// Translates the JSON request of `method` to its protobuf encoding. Unknown fields are ignored.
 fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
-    let request = describe(method).input();
+    let request = request_type(method);
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let text = &mut serde_json::Deserializer::from_slice(json);
     let mut message = DynamicMessage::deserialize_with_options(request.clone(), text, &options);

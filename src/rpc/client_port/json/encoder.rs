@@ -182,6 +182,10 @@ impl JsonEncoder {
                 write!(out, "{}", Value::from(String::from_utf8_lossy(&bytes)))
             }
             Kind::Int64 => write!(out, "\"{}\"", number.cast_signed()),
+            Kind::Sint64 => {
+                // Protobuf's zigzag encoding has the sign in the lowest bit.
+                write!(out, "\"{}\"", (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+            }
             Kind::Uint64 => write!(out, "\"{number}\""),
             Kind::Uint32 => write!(out, "{number}"),
             Kind::Double => write!(out, "{}", Value::from(f64::from_bits(number))),
@@ -247,7 +251,7 @@ mod tests {
                 Kind::Message(inner) => Value::Message(random(&inner, prng)),
                 Kind::Bytes => Value::Bytes(vec![0xfb; prng.below(5) as usize].into()),
                 Kind::String => Value::String("\"ö\n\\".repeat(prng.below(3) as usize)),
-                Kind::Int64 => Value::I64(prng.next_u64().cast_signed()),
+                Kind::Int64 | Kind::Sint64 => Value::I64(prng.next_u64().cast_signed()),
                 Kind::Uint64 => Value::U64(prng.next_u64()),
                 Kind::Uint32 => Value::U32(prng.next_u64() as u32),
                 Kind::Double => Value::F64(prng.below(1 << 20) as f64 / 1e3),

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use prost_reflect::{DescriptorPool, MethodDescriptor};
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
 use crate::proto::DESCRIPTORS;
 use crate::service::Method;
@@ -16,6 +16,19 @@ pub(super) fn describe(method: Method) -> MethodDescriptor {
         POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)
     });
     descriptor.expect("the protos declare each method")
+}
+
+/// Returns the type as which the JSON of a request is parsed.
+///
+/// Parsing ignores unknown fields, so the `ttl` of a put would be lost without an error. etcd's
+/// `Put` and `Txn` are therefore parsed with the extensions, which decoding then rejects.
+pub(super) fn request_type(method: Method) -> MessageDescriptor {
+    let extended = match method {
+        Method::Put => "mokv.v1.PutRequest",
+        Method::Txn => "mokv.v1.TxnRequest",
+        _ => return describe(method).input(),
+    };
+    POOL.get_message_by_name(extended).expect("the protos declare it")
 }
 
 /// Returns true if the method streams its responses, which JSON sends as one line per message.

@@ -17,8 +17,8 @@ use serde_json::json;
 
 use super::reply;
 use crate::service::{
-    self, ApiFamily, Error, ErrorStatus, GrpcCode, KeyCall, KeyResult, KeyVerb, TxnLimits,
-    WriteOutcome,
+    self, ApiFamily, Error, ErrorStatus, GrpcCode, KeyCall, KeyReply, KeyResult, KeyVerb,
+    TxnLimits, WriteOutcome,
 };
 use list::ListWriter;
 
@@ -139,10 +139,13 @@ impl RawEncoder {
     }
 
     pub(super) fn push(&mut self, response: &service::Response, chunks: &mut VecDeque<Bytes>) {
-        let (result, revision) = self.call.result(response);
+        let KeyReply { result, revision, ttl_s } = self.call.reply(response);
         let (mut head, body) = respond(&result).into_parts();
         if let Some(revision) = revision {
             head.headers.insert("mokv-revision", revision.into());
+        }
+        if let Some(ttl_s) = ttl_s {
+            head.headers.insert("mokv-ttl", ttl_s.into());
         }
         self.head = Response::from_parts(head, ());
 
@@ -199,6 +202,11 @@ fn respond(result: &KeyResult) -> Response<Bytes> {
         KeyResult::Deleted | KeyResult::Renewed => {
             return mark_private(empty(StatusCode::NO_CONTENT));
         }
+        KeyResult::OutOfBounds { value } => {
+            let mut response = reply::with_body(StatusCode::CONFLICT, TEXT, value.to_string());
+            response.headers_mut().insert("mokv-value", HeaderValue::from(*value));
+            return mark_private(response);
+        }
         KeyResult::PreconditionFailed => {
             let message =
                 "the key fails If-Match or If-None-Match; nothing was done. Read it again";
@@ -221,6 +229,8 @@ pub(super) fn failure(status: &ErrorStatus) -> Response<Bytes> {
         // By their gRPC codes, one of these errors would get 429, which makes clients retry in
         // vain, and the other 400.
         "MESSAGE_TOO_LARGE" | "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
+        // The request is well-formed, so this is no 400. A 409 has a number as its body.
+        "NOT_A_NUMBER" | "NUMBER_OVERFLOW" => StatusCode::UNPROCESSABLE_ENTITY,
         "USER_EMPTY" | "OLD_AUTH_REVISION" => {
             let message = "send a current token of /v3/auth/authenticate in Authorization, or a password (curl -u)";
             return rejection(StatusCode::UNAUTHORIZED, GrpcCode::Unauthenticated, message);

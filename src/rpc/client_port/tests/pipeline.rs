@@ -122,6 +122,25 @@ fn each_method_is_served_and_a_bad_call_fails_alone() {
 }
 
 #[test]
+fn only_an_extended_transaction_takes_an_extension() {
+    with_server(async |addr| {
+        let mut pipe = TestPipeline::open(&Client::connect(addr).await).await;
+        let put = pb::PutRequest { key: "k".into(), ttl: Some(60), ..<_>::default() };
+        let request = Some(pb::request_op::Request::RequestPut(put.clone()));
+        let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..<_>::default() };
+
+        pipe.send(0, 0, [Request::Put(put), Request::Txn(txn.clone())]);
+        assert_eq!(pipe.codes(2).await, [(0, 3), (1, 3)]);
+
+        pipe.send(2, 0, [Request::ExtendedTxn(txn)]);
+        let (2, Response::ExtendedTxn(response)) = pipe.results(1).await.remove(0) else {
+            panic!("the result has the field of its call");
+        };
+        assert_eq!(response.header.unwrap().revision, 2);
+    });
+}
+
+#[test]
 fn calls_that_wait_for_the_service_or_for_admission_delay_no_other_and_expire_alone() {
     with_limits(ClientLimits { request_bytes: 30_000, ..ClientLimits::default() }, async |addr| {
         let client = Client::connect(addr).await;

@@ -157,3 +157,19 @@ fn an_election_is_observed_and_a_deadline_ends_a_wait() {
     assert_eq!(observer.message()["result"]["kv"]["value"], "Yg==");
     server.stop();
 }
+
+#[test]
+fn only_the_extended_method_takes_an_add_or_a_time_to_live() {
+    let server = Server::start(ClientLimits::default());
+    let mut client = connect(&server);
+    let add = r#"{"success":[{"request_add":{"key":"YQ==","amount":-7,"ttl":60}}]}"#;
+    assert_eq!(client.post("kv/txn", add).failure(), (400, 3));
+    assert_eq!(client.post("kv/put", r#"{"key":"YQ==","ttl":60}"#).failure(), (400, 3));
+    assert_eq!(client.post("mokv/txn", add).success()["responses"][0]["response_add"]["sum"], "-7");
+
+    let stored = client.post("kv/range", KEY).success();
+    let ids = json!({"ids": [stored["kvs"][0]["lease"], 7]}).to_string();
+    let leases = &client.post("mokv/leasettls", &ids).success()["leases"];
+    assert_eq!((&leases[0]["granted_ttl"], &leases[1]), (&json!("60"), &json!({})));
+    server.stop();
+}

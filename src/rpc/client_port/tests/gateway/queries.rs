@@ -13,6 +13,21 @@ impl Client {
     }
 }
 
+/// Sends the requests to a new server, in order. Each row has a target and its headers, then the
+/// expected status, and a part of the response in lower case.
+fn assert_responses(rows: &[(&str, &[&str], u16, &str)]) {
+    let server = Server::start(ClientLimits::default());
+    for &(target, headers, status, part) in rows {
+        let (head, body) = fetch(&server, target, headers);
+        let text = format!("{head}\r\n\r\n{}", body.to_lowercase());
+        assert!(text.starts_with(&format!("http/1.1 {status}")), "{target}: {text}");
+        for part in [part, "nosniff", "no-store", "resource-policy: same-origin"] {
+            assert!(text.contains(part), "{target}: {text}");
+        }
+    }
+    server.stop();
+}
+
 #[test]
 fn a_list_has_any_bytes_in_the_form_of_an_export() {
     let server = Server::start(ClientLimits::default());
@@ -63,10 +78,9 @@ fn pages_show_one_state_until_it_is_compacted() {
 
 #[test]
 fn each_query_is_served_or_rejected_with_its_cause() {
-    let server = Server::start(ClientLimits::default());
     let [host, browser] = ["Host: 10.0.0.1", "User-Agent: Gecko"];
-    for (target, headers, status, part) in [
-        ("PUT /kv/a?ttl=1m30s", &["If-None-Match: *"][..], 201, "etag: \"2\""),
+    assert_responses(&[
+        ("PUT /kv/a?ttl=1m30s", &["If-None-Match: *"], 201, "etag: \"2\""),
         ("PUT /kv/a?ttl=90", &["If-None-Match: *"], 412, "if-match"),
         ("PUT /kv/b", &["Authorization: Basic YTpi"], 204, "etag: \"3\""),
         ("POST /kv/a?renew", &[], 204, ""),
@@ -94,7 +108,6 @@ fn each_query_is_served_or_rejected_with_its_cause() {
         ("GET /kv/a?prefix#", &[], 400, "%23"),
         ("PUT /kv/a#ttl=5", &[], 400, "%23"),
         ("GET /kv/a?recurse", &[], 400, "takes prefix"),
-        ("GET /kv/a?renew", &[], 400, "takes prefix"),
         ("DELETE /kv/a?prefix", &[], 400, "no query"),
         ("GET /kv/a?prefix=false", &[], 400, "without a value"),
         ("GET /kv/a?prefix&limit=0", &[], 400, "from 1"),
@@ -110,13 +123,53 @@ fn each_query_is_served_or_rejected_with_its_cause() {
         ("PUT /kv/a?ttl=0", &[], 400, "whole seconds"),
         ("PUT /kv/a?ttl=1.5", &[], 400, "whole seconds"),
         ("PUT /kv/a?ttl=18446744073709551615s1000ms", &[], 400, "whole seconds"),
-    ] {
-        let (head, body) = fetch(&server, target, headers);
-        let text = head + &body.to_lowercase();
-        assert!(text.starts_with(&format!("http/1.1 {status}")), "{target}: {text}");
-        for part in [part, "nosniff", "no-store", "resource-policy: same-origin"] {
-            assert!(text.contains(part), "{target}: {text}");
-        }
-    }
-    server.stop();
+    ]);
+}
+
+#[test]
+fn an_add_returns_its_sum_or_the_reason_why_it_did_nothing() {
+    assert_responses(&[
+        ("POST /kv/n?add=7&max=6", &[], 409, "mokv-value: 0\r"),
+        ("POST /kv/n?add=+7&ttl=1h", &["If-None-Match: *"], 200, "\r\n\r\n7"),
+        ("POST /kv/n?add=1", &["If-None-Match: *"], 412, "if-match"),
+        ("POST /kv/n?add=%2B3&min=0&max=10&ttl=1", &["If-Match: \"2\""], 200, "etag: \"3\""),
+        ("POST /kv/n?add=1&max=20", &["If-Match: \"2\""], 412, "if-match"),
+        ("POST /kv/n?add=-11&min=0", &[], 409, "\r\n\r\n10"),
+        ("GET /kv/n?renew", &[], 200, "mokv-ttl: 3600\r"),
+        ("POST /kv/n?add=9223372036854775807", &[], 422, "overflow"),
+        ("PUT /kv/empty", &[], 204, "etag: \"4\""),
+        ("POST /kv/empty?add=1", &[], 422, "not a 64-bit integer"),
+        ("POST /kv/empty?add=1&max=5", &[], 422, "not_done"),
+        ("POST /kv/n?add", &[], 400, "64-bit integer"),
+        ("POST /kv/n?add=1.5", &[], 400, "64-bit integer"),
+        ("POST /kv/n?add=1&max=9223372036854775808", &[], 400, "max is"),
+        ("POST /kv/n?add=1&min=5&max=4", &[], 400, "no sum fits"),
+        ("POST /kv/n?add=1&ttl=0", &[], 400, "whole seconds"),
+        ("POST /kv/n?max=5", &[], 400, "parameter add"),
+        ("POST /kv/n?add=1&renew", &[], 400, "cannot be combined"),
+        ("GET /kv/n?add=1", &[], 400, "takes prefix"),
+        ("GET /kv/n", &[], 200, "\r\n\r\n10"),
+    ]);
+}
+
+#[test]
+fn a_read_reports_or_renews_the_time_to_live() {
+    let [host, browser] = ["Host: 10.0.0.1", "User-Agent: Gecko"];
+    assert_responses(&[
+        ("PUT /kv/a?ttl=1h", &[], 204, "etag: \"2\""),
+        ("GET /kv/a?ttl", &[], 200, "mokv-ttl: 3"),
+        ("GET /kv/a?renew", &["If-Match: \"2\""], 200, "mokv-ttl: 3600\r"),
+        ("HEAD /kv/a?renew&ttl", &["If-None-Match: \"2\""], 304, "mokv-ttl: 3600\r"),
+        ("POST /kv/a?renew", &[], 204, "mokv-ttl: 3600\r"),
+        ("GET /kv/a?renew", &["If-Match: \"1\""], 412, "if-match"),
+        ("GET /kv/b?renew", &[], 404, "mokv-revision: 2"),
+        ("GET /kv/b?ttl", &[], 404, "mokv-revision: 2"),
+        ("GET /kv/a?ttl", &[host, browser], 200, ""),
+        ("GET /kv/a?renew", &[host, browser], 403, "this origin"),
+        ("GET /kv/a?renew", &[host, browser, "Referer: http://10.0.0.1/ui/"], 200, ""),
+        ("GET /kv/a?ttl=60s", &[], 400, "without a value"),
+        ("GET /kv/a?ttl&prefix", &[], 400, "cannot be combined"),
+        ("GET /kv/a?renew&stale", &[], 400, "cannot be combined"),
+        ("POST /kv/a?renew&ttl=5", &[], 400, "parameter add"),
+    ]);
 }
