@@ -44,6 +44,7 @@ const PUBLIC: [Method; 8] = [
 /// The methods that a user without a role may call.
 const ANY_USER: &[Method] = &[
     Method::LeaseGrant,
+    Method::LeaseTtls,
     Method::MemberList,
     Method::EtcdStatus,
     Method::MemberProgress,
@@ -75,7 +76,7 @@ async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
 /// JSON. Assumes that lease 7 has a key attached.
 fn request_of(method: Method) -> (Vec<u8>, &'static str) {
     match method {
-        Method::Txn => {
+        Method::Txn | Method::ExtendedTxn => {
             let compare = vec![pb::Compare { key: "a".into(), ..Default::default() }];
             let txn = pb::TxnRequest { compare, ..Default::default() };
             (txn.encode_to_vec(), r#"{"compare":[{"key":"YQ=="}]}"#)

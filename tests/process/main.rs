@@ -49,6 +49,7 @@
 //! | `zeroing`        | a bulk load does not outrun the preparation of the next segment       |
 //! | `serving`        | a member that cannot serve fails its probes and rejects calls         |
 //! | `stale`          | `/kv/` serves stale reads without a majority, also with a password    |
+//! | `counters_http`  | adds and expiring keys on `/kv/`, with one executor and with several  |
 //! | `memory`         | deletes return memory; a replay stays within the limit                |
 //! | `shutdown`       | SIGTERM transfers leadership and drains                               |
 //! | `tls`            | a cluster changes to TLS, rotates certificates and rejects outsiders  |
@@ -89,6 +90,7 @@ mod commands;
 mod config_files;
 mod coordination;
 mod copied_dirs;
+mod counters_http;
 mod crash;
 mod credentials;
 mod data_dir;
