@@ -371,6 +371,9 @@ pub struct BrowseResponse {
     /// The quotas that cover a key with the prefix, if the caller may read all their keys.
     #[prost(message, repeated, tag = "5")]
     pub quotas: ::prost::alloc::vec::Vec<BrowseQuota>,
+    /// The memory of all leases, except those that count as history. Releases up to 0.12.0 send 0.
+    #[prost(uint64, tag = "6")]
+    pub lease_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BrowseQuota {
