@@ -377,7 +377,6 @@ jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; ne
 ##@ Further measurements
 
 BENCH := $(ON_RELEASE) $(CARGO) run --release --locked --package mokv-bench
-VALKEY_VERSION := 9.1.0
 BENCH_ARGS ?=
 
 ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz

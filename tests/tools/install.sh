@@ -24,6 +24,7 @@ PYTHON_ETCD_VERSION=0.12.0
 HELM_VERSION=v3.22.2
 PACKAGED_HELM_VERSION=3.19.0
 UNITTEST_VERSION=v1.1.2
+VALKEY_VERSION=9.1.0
 export KUBERNETES_VERSION=1.34.3
 
 # Prints a command and runs it; shows its output only if it fails.
@@ -127,6 +128,11 @@ install_npm() {
     install -D -m 644 -t "$directory" "$1"/package{,-lock}.json &&
         (cd -P "$directory" && quietly npm ci --ignore-scripts --no-audit --no-fund) &&
         cp "$1/package-lock.json" "$directory/installed.txt"
+}
+
+# Uses the installed Valkey, or else conda-forge's.
+install_valkey() {
+    command -v valkey-server >/dev/null || install_conda valkey-server "$VALKEY_VERSION"
 }
 
 # Sets GHZ.
