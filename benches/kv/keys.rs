@@ -42,6 +42,7 @@ const FILL_LIMIT: Duration = Duration::from_millis(1);
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
+const EXTENDED_TXN: &str = "/mokv.v1.KV/Txn";
 pub(crate) const PIPELINE: &str = "/mokv.v1.Pipeline/Run";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
@@ -183,18 +184,19 @@ pub(crate) fn create(member: &str, keys: impl ExactSizeIterator<Item = usize>) -
     put_all(member, keys.map(put))
 }
 
-/// Executes `puts` in the given order, batched into transactions.
-pub(crate) fn put_all(
-    member: &str,
-    mut puts: impl ExactSizeIterator<Item = PutRequest>,
-) -> Result<()> {
+/// Executes `puts` in the given order, batched into transactions. Either all or none of them must
+/// have a TTL.
+pub(crate) fn put_all(member: &str, puts: impl ExactSizeIterator<Item = PutRequest>) -> Result<()> {
     let limit = FILL_LIMIT * puts.len() as u32;
+    let mut puts = puts.peekable();
+    let path = if puts.peek().is_some_and(|put| put.ttl.is_some()) { EXTENDED_TXN } else { TXN };
+
     let next = |_, _: Option<&[u8]>| {
         let batch = puts.by_ref().take(BATCH).map(|put| operation(Request::RequestPut(put)));
         let success = Some(Vec::from_iter(batch)).filter(|operations| !operations.is_empty())?;
         Some(TxnRequest { success, ..TxnRequest::default() }.encode_to_vec())
     };
-    load::block_on(limit, http2::call(member, TXN, FILLERS, next)).map(drop)
+    load::block_on(limit, http2::call(member, path, FILLERS, next)).map(drop)
 }
 
 /// Returns the revision of the store, and those of its first `keys` keys.

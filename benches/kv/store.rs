@@ -313,6 +313,13 @@ pub(crate) fn empty_directory(path: &Path) -> Result<()> {
     Ok(fs::create_dir_all(path)?)
 }
 
+/// Returns the file of the snapshot that mökv is writing in a data directory. The file loses its
+/// extension when it is complete.
+pub(crate) fn partial_snapshot(directory: &Path) -> Result<Option<PathBuf>> {
+    let mut paths = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
+    Ok(paths.find(|path| path.extension() == Some("local".as_ref())))
+}
+
 /// Asks the members for the leader, one after another, until one reports it.
 pub(crate) fn wait_for_leader(
     servers: &mut [BenchServer],

@@ -1,7 +1,8 @@
-//! Runs Valkey for comparison, and loads it with pipelined commands. It has two replicas, and each
-//! server syncs every write.
+//! Runs Valkey for comparison, and loads it with pipelined commands. A cluster is a primary with
+//! two replicas.
 
 use std::io::{Read, Write};
+use std::mem;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use mokv::prng::Prng;
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
 
 use crate::keys::{self, CallWorkload, KEYS, VALUE};
@@ -21,6 +22,9 @@ const DEPTH: u64 = 40;
 /// The commands in flight while a [`SnapshotValkey`] server is filled.
 const FILL_DEPTH: usize = 1000;
 const LIMIT: Duration = Duration::from_mins(1);
+/// The settings with which each server syncs every write, and takes no snapshots.
+pub(crate) const SYNCED: &[&str] =
+    &["--save", "", "--appendonly", "yes", "--appendfsync", "always"];
 
 pub(crate) struct ValkeyCluster {
     servers: Vec<Process>,
@@ -28,8 +32,21 @@ pub(crate) struct ValkeyCluster {
 }
 
 impl ValkeyCluster {
-    /// Starts the servers, and waits until all have [`KEYS`] keys.
+    /// Starts servers that sync every write, and waits until all have [`KEYS`] keys.
     pub(crate) fn start(data: &Path) -> Result<ValkeyCluster> {
+        let cluster = ValkeyCluster::start_empty(data, SYNCED)?;
+        load::block_on(LIMIT, async {
+            let mut socket = TcpStream::connect(&cluster.primary).await?;
+            send(&mut socket, CallWorkload::Put, (0..KEYS).map(keys::name)).await?;
+            exchange(&mut socket, b"WAITAOF 1 2 0\r\n", b"*2\r\n:1\r\n:2\r\n").await
+        })?;
+        Ok(cluster)
+    }
+
+    /// Starts the servers with `settings`, and waits until both replicas have loaded the primary's
+    /// snapshot. The primary may hold back later writes from them for another second, so follow the
+    /// first writes with `WAIT 2`.
+    pub(crate) fn start_empty(data: &Path, settings: &[&str]) -> Result<ValkeyCluster> {
         let ports = free_ports(3);
         let mut servers = Vec::new();
         let primary = format!("127.0.0.1:{}", ports[0]);
@@ -39,17 +56,8 @@ impl ValkeyCluster {
             let directory = data.join(&port);
             let mut command = Command::new("valkey-server");
             store::empty_directory(&directory)?;
-            command.current_dir(&directory).args([
-                "--bind",
-                "127.0.0.1",
-                "--port",
-                &port,
-                "--save",
-                "",
-            ]);
-            command.args(
-                "--appendonly yes --appendfsync always --repl-diskless-sync-delay 0".split(' '),
-            );
+            command.current_dir(&directory).args(["--bind", "127.0.0.1", "--port", &port]);
+            command.args(["--repl-diskless-sync-delay", "0"]).args(settings);
             if !servers.is_empty() {
                 command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
             }
@@ -60,10 +68,26 @@ impl ValkeyCluster {
 
         load::block_on(LIMIT, async {
             let mut socket = TcpStream::connect(&primary).await?;
-            send(&mut socket, CallWorkload::Put, (0..KEYS).map(keys::name)).await?;
-            exchange(&mut socket, b"WAITAOF 1 2 0\r\n", b"*2\r\n:1\r\n:2\r\n").await
+            exchange(&mut socket, b"WAIT 2 0\r\n", b":2\r\n").await
         })?;
         Ok(ValkeyCluster { servers, primary })
+    }
+
+    /// Connects to the primary.
+    pub(crate) async fn connect(&self) -> Result<ValkeyConnection> {
+        let socket = TcpStream::connect(&self.primary).await?;
+        socket.set_nodelay(true)?;
+        Ok(ValkeyConnection {
+            lines: BufReader::new(socket).lines(),
+            commands: Vec::new(),
+            queued: 0,
+        })
+    }
+
+    /// Returns the CPU time that the servers have used so far, without that of their child
+    /// processes.
+    pub(crate) fn cpu(&self) -> Result<Duration> {
+        self.servers.iter().map(|server| store::cpu_of(server.id())).sum()
     }
 
     /// Measures a closed loop at the primary, with `calls` commands in flight.
@@ -73,11 +97,8 @@ impl ValkeyCluster {
         calls: u64,
         duration: Duration,
     ) -> Result<[(&'static str, f64); 2]> {
-        let cpu = || {
-            self.servers.iter().map(|server| store::cpu_of(server.id())).sum::<Result<Duration>>()
-        };
         let began = Instant::now();
-        let before = cpu()?;
+        let before = self.cpu()?;
         let depth = calls.min(DEPTH);
 
         let connection = |seed| {
@@ -103,7 +124,49 @@ impl ValkeyCluster {
         let counts = load::block_on(duration, load::join((0..calls / depth).map(connection)))?;
         let count: usize = counts.into_iter().sum();
         let per_second = count as f64 / began.elapsed().as_secs_f64();
-        Ok([("per_second", per_second), ("cpu_us", load::micros_each(cpu()? - before, count))])
+        Ok([("per_second", per_second), ("cpu_us", load::micros_each(self.cpu()? - before, count))])
+    }
+}
+
+/// A connection for batches of commands whose replies are not known in advance.
+pub(crate) struct ValkeyConnection {
+    lines: Lines<BufReader<TcpStream>>,
+    /// The encoded commands of the next batch, and their number.
+    commands: Vec<u8>,
+    queued: usize,
+}
+
+impl ValkeyConnection {
+    /// Adds a command to the next batch.
+    pub(crate) fn queue(&mut self, words: &[&str]) -> Result<()> {
+        write!(self.commands, "*{}\r\n", words.len())?;
+        for word in words {
+            write!(self.commands, "${}\r\n{word}\r\n", word.len())?;
+        }
+        self.queued += 1;
+        Ok(())
+    }
+
+    /// Sends the batch, and returns its replies. Each must be a number or one line of text, so an
+    /// error or a missing value fails the batch.
+    pub(crate) async fn replies(&mut self) -> Result<Vec<String>> {
+        self.lines.get_mut().write_all(&self.commands).await?;
+        self.commands.clear();
+
+        let mut replies = Vec::new();
+        for _ in 0..mem::take(&mut self.queued) {
+            let line = self.next_line().await?;
+            replies.push(match line.split_at_checked(1) {
+                Some(("+" | ":", text)) => text.to_owned(),
+                Some(("$", length)) if length != "-1" => self.next_line().await?,
+                _ => return Err(format!("Valkey replied {line}").into()),
+            });
+        }
+        Ok(replies)
+    }
+
+    async fn next_line(&mut self) -> Result<String> {
+        Ok(self.lines.next_line().await?.ok_or("Valkey has closed the connection")?)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -46,29 +46,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running archiver. It reaches its directory through a symlink, which the benchmark removes to
 /// cause an outage.
-struct RunningArchiver {
+pub(super) struct RunningArchiver {
     process: Process,
+    /// A member of the archived cluster.
+    member: BenchEndpoint,
     metrics: String,
     link: PathBuf,
 }
 
 impl RunningArchiver {
-    /// Starts an archiver, and waits until it has caught up.
-    fn start(store: &BenchStore, endpoints: &str, retention: Duration) -> Result<RunningArchiver> {
-        store::empty_directory(&store.data.join("volume"))?;
-        symlink("volume", store.data.join("mount"))?;
+    /// Starts an archiver with its files in `data`, and waits until it has caught up.
+    pub(super) fn start(
+        data: &Path,
+        members: &[String],
+        retention: Duration,
+    ) -> Result<RunningArchiver> {
+        let link = data.join("mount");
+        store::empty_directory(&data.join("volume"))?;
+        symlink("volume", &link)?;
 
-        let link = store.data.join("mount");
         let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
         let mut command = Command::new(binary::mokv());
-        command.args(["archive", "run", "--metrics-addr", &addr, "--endpoints", endpoints]);
+        let endpoints = members.join(",");
+        command.args(["archive", "run", "--metrics-addr", &addr, "--endpoints", &endpoints]);
         command.arg(format!("--retention={}ms", retention.as_millis())).arg(link.join("archive"));
-        let process =
-            Process::spawn(command.env("TMPDIR", &store.data), &store.data.join("archiver.log"))?;
+        let process = Process::spawn(command.env("TMPDIR", data), &data.join("archiver.log"))?;
         store::wait_for_port(&addr)?;
-        let archiver = RunningArchiver { process, metrics: format!("http://{addr}/metrics"), link };
-        archiver.catch_up(store)?;
+
+        let member = BenchEndpoint::plain(&members[0]);
+        let metrics = format!("http://{addr}/metrics");
+        let archiver = RunningArchiver { process, member, metrics, link };
+        archiver.catch_up()?;
         Ok(archiver)
+    }
+
+    /// Returns the directory of the archive.
+    pub(super) fn path(&self) -> PathBuf {
+        self.link.join("archive")
     }
 
     fn peak_mib(&self) -> Result<f64> {
@@ -87,9 +101,8 @@ impl RunningArchiver {
     }
 
     /// Waits until the store's current revision is archived, and returns that revision.
-    fn catch_up(&self, store: &BenchStore) -> Result<i64> {
-        let leader = BenchEndpoint::plain(&store.leader);
-        let (revision, _) = load::block_on(Duration::ZERO, keys::revisions(&leader, 0))?;
+    pub(super) fn catch_up(&self) -> Result<i64> {
+        let (revision, _) = load::block_on(Duration::ZERO, keys::revisions(&self.member, 0))?;
         let end = Instant::now() + LIMIT;
         while Instant::now() < end {
             let [stored, bases] = self.read_metrics(["revision", "bases_total"])?;
@@ -159,8 +172,8 @@ fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
 
         // A base backup is due after half of the retention, so each load includes one.
         let archiver = RunningArchiver::start(
-            &store,
-            &store.members.join(","),
+            &store.data,
+            &store.members,
             if row == OUTAGE { LIMIT * 100 } else { length.max(MIN_RETENTION) },
         )?;
 
@@ -181,7 +194,7 @@ fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
         }
 
         let began = Instant::now();
-        archiver.catch_up(&store)?;
+        archiver.catch_up()?;
         bench.report.record(row, MOKV, &[("catch_up_s", began.elapsed().as_secs_f64())]);
         eprintln!("{row}: current {:.1?} after the last put", began.elapsed());
         if archiver.read_metrics(["holes_total"])? != [0.0] {
@@ -219,7 +232,7 @@ fn fill(store: &BenchStore, count: usize) -> Result<()> {
 fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
     let store = bench.start(MOKV, &[], TlsMode::Off)?;
     let rate = 4.0 * PUTS_PER_SECOND;
-    let archiver = RunningArchiver::start(&store, &store.members.join(","), LIMIT * 100)?;
+    let archiver = RunningArchiver::start(&store.data, &store.members, LIMIT * 100)?;
     let length = Duration::from_secs_f64(count as f64 / rate);
     let endpoints = store.endpoints()?;
     let end = async {
@@ -230,9 +243,9 @@ fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
         length,
         LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, rate, end),
     )?;
-    let last = archiver.catch_up(&store)?;
+    let last = archiver.catch_up()?;
 
-    let archive = archiver.link.join("archive");
+    let archive = archiver.path();
     let data = store.data.clone();
     let restored = store.data.join("restored");
     drop((archiver, store));

@@ -121,7 +121,8 @@ fn disk_writes(command: &Command, dir: &Path) -> Result<u64> {
     Ok(sizes.filter(|bytes| *bytes >= LARGE_WRITE_BYTES).count() as u64)
 }
 
-fn succeed(command: &mut Command) -> Result<()> {
+/// Runs a command. Fails with its standard error unless it succeeds.
+pub(super) fn succeed(command: &mut Command) -> Result<()> {
     let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
     if !output.status.success() {
         return Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr)).into());

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use bytes::Bytes;
-use mokv_client::{Client, Keys, Options, PutRequest, RangeRequest, TxnRequest};
+use mokv_client::{Client, Keys, PutRequest, RangeRequest, TxnRequest};
 use mokv_test_support::process::Process;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{BASELINE, BenchPart, BenchSession, ETCD, MOKV, single_member};
+use super::single_member::{self, connect};
+use super::{BASELINE, BenchPart, BenchSession, ETCD, MOKV};
 use crate::report::cell;
 use crate::store::{self, POLL_INTERVAL};
 use crate::{Result, keys, link, load};
@@ -117,15 +118,6 @@ fn fill(addr: &str, count: usize, value_bytes: usize) -> Result<()> {
         }
         Ok(())
     })
-}
-
-fn connect(addr: &str) -> Result<Client> {
-    let options = Options {
-        timeout: Duration::from_mins(1),
-        try_timeout: Duration::from_mins(1),
-        ..Options::default()
-    };
-    Ok(Client::new([addr], options)?)
 }
 
 /// Returns the [`FIGURES`] of one tool, with a new target.

@@ -99,11 +99,7 @@ fn tails(bench: &mut BenchSession<'_>, data: &LargeDataset) -> Result<()> {
     let mut store = data.start(bench, MOKV)?;
     let endpoints = store.endpoints()?;
     let leader = store.servers[store.leader_index()?].directory();
-    let is_snapshotting = || -> Result<bool> {
-        Ok(fs::read_dir(&leader)?
-            .flatten()
-            .any(|entry| entry.path().extension() == Some("local".as_ref())))
-    };
+    let is_snapshotting = || store::partial_snapshot(&leader).map(|path| path.is_some());
     let put_until = |snapshots: bool| {
         let end = async move {
             while is_snapshotting()? != snapshots {

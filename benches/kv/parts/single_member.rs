@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use mokv_client::{Client, Options};
 use mokv_test_support::ports::free_ports;
 use prost::Message;
 
@@ -77,6 +78,16 @@ pub(super) fn start(
     data: &Path,
 ) -> Result<(BenchServer, String)> {
     store::empty_directory(data)?;
+    resume(bench, name, flags, data)
+}
+
+/// Like `start`, but keeps the contents of the directory.
+pub(super) fn resume(
+    bench: &BenchSession<'_>,
+    name: &str,
+    flags: &[&str],
+    data: &Path,
+) -> Result<(BenchServer, String)> {
     let ports = free_ports(3);
     let [addr, peer] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
     let mut command = Command::new(bench.program(name));
@@ -92,4 +103,14 @@ pub(super) fn start(
     let server = BenchServer::spawn(command, bench.data.join("member.log"))?;
     store::retry(|| store::call(&addr, keys::RANGE, &store::request(&["any"])))?;
     Ok((server, addr))
+}
+
+/// Returns a client whose timeouts suit a saturated member.
+pub(super) fn connect(addr: &str) -> Result<Client> {
+    let options = Options {
+        timeout: Duration::from_mins(1),
+        try_timeout: Duration::from_mins(1),
+        ..Options::default()
+    };
+    Ok(Client::new([addr], options)?)
 }
