@@ -49,9 +49,9 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct BenchOptions {
-    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands and mirror]
+    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands, mirror, counters and expiring]
     names: Vec<String>,
-    /// Number of rounds [default: 5; failover: 200]
+    /// Number of rounds [default: 5; with counters: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
     rounds: Option<NonZeroUsize>,
     /// Length of a measurement [default: 1]
@@ -63,10 +63,10 @@ struct BenchOptions {
     /// Measures etcd as well as the baseline
     #[arg(long, conflicts_with = "alone")]
     with_etcd: bool,
-    /// Measures neither etcd nor the baseline
+    /// Measures neither etcd, Valkey nor the baseline
     #[arg(long)]
     alone: bool,
-    /// Number of keys of memory, tail, recovery-small, migrate-small and mirror [default: 1000000], of restart and quotas [10000000], of deletes [300000] and of commands [30000]; only size of growth; first size of kubernetes [130000] and of archive [100000]
+    /// Number of keys of memory, tail, recovery-small, migrate-small and mirror [default: 1000000], of restart, quotas and expiring [10000000], of deletes [300000] and of commands [30000]; only size of growth; first size of kubernetes [130000] and of archive [100000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
     /// Sizes of the values with their history, comma separated [default: recovery: 1GB; migrate: 100MB,1GB]
@@ -137,7 +137,10 @@ fn run(options: &BenchOptions) -> Result<()> {
         }
         _ => {
             let output = options.output.clone().unwrap_or(temporary.with_file_name("bench"));
-            parts::BenchSession::new(options, data, output, rounds(5), duration).run(&machine)
+            // A round of `counters` starts sixteen clusters.
+            let has_counters = options.names.iter().any(|name| name.starts_with("counters"));
+            let rounds = rounds(if has_counters { 3 } else { 5 });
+            parts::BenchSession::new(options, data, output, rounds, duration).run(&machine)
         }
     }
 }

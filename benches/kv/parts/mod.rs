@@ -5,8 +5,10 @@ mod archive;
 mod cloud;
 mod commands;
 mod cores;
+mod counters;
 mod deletes;
 mod event;
+mod expiring;
 mod flags;
 mod ghz;
 mod growth;
@@ -87,6 +89,8 @@ const PARTS: &[BenchPart] = &[
     migrate::PART,
     commands::PART,
     mirror::PART,
+    counters::PART,
+    expiring::PART,
 ];
 
 /// The parts that run only if the command line names them.
@@ -109,6 +113,8 @@ const OPTIONAL: &[&str] = &[
     "migrate",
     "commands",
     "mirror",
+    "counters",
+    "expiring",
 ];
 
 /// The settings and the results of a run.
