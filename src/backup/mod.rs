@@ -21,11 +21,13 @@ mod count;
 mod error;
 pub(crate) mod etcd;
 mod label;
+mod leases;
 mod limits;
 pub mod native;
 mod pages;
 mod plan;
 mod replay;
+mod replayed_leases;
 mod scan;
 mod select;
 mod source;
@@ -42,6 +44,7 @@ pub use etcd::{
     ETCD_STORAGE_VERSION, ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember,
 };
 pub use label::BackupLabel;
+pub use leases::{LeaseExpiry, may_be_key_lease};
 pub use limits::OversizedKey;
 pub use pages::{BackupKeyPage, BackupKeyPager};
 pub use plan::{RestorePlan, RestoreTarget, recommended_memory_bytes};

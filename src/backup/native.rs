@@ -118,7 +118,7 @@ impl<R: Read + Seek> NativeBackupReader<R> {
                         scan.stats.estimate(item);
                     }
                 }
-                SnapshotPart::Leases(leases) => scan.lease_count += leases.len(),
+                SnapshotPart::Leases(leases) => scan.stats.estimate_leases(leases.len()),
                 SnapshotPart::Auth(auth) => scan.is_auth_enabled |= auth.is_enabled,
                 SnapshotPart::Section(SnapshotSection::Quotas(_)) => scan.has_quotas = true,
                 _ => {}

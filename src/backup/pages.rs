@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::error::BackupError;
+use super::leases::LeaseExpiry;
 use super::source::ProgressFn;
 use super::verified::VerifiedBackup;
 use crate::proto::mvccpb::KeyValue;
@@ -36,8 +37,9 @@ pub struct BackupKeyPage {
     bytes: usize,
     /// The lowest key that did not fit into this page.
     end: Option<Bytes>,
-    /// The remaining time of each lease, by its id.
-    seconds_left: BTreeMap<i64, u64>,
+    /// All leases of the backup, sorted by id. They precede the keys, so a pass cannot know which
+    /// of them the page needs.
+    leases: Vec<LeaseExpiry>,
 }
 
 impl<'a> BackupKeyPager<'a> {
@@ -65,9 +67,6 @@ impl<'a> BackupKeyPager<'a> {
         };
 
         let mut page = BackupKeyPage::default();
-        // An archive's log does not record lease renewals, so after a replay the remaining times
-        // are outdated, and each lease gets its whole TTL.
-        let has_renewals = !backup.is_replayed();
         for part in backup.parts(progress)? {
             match part? {
                 SnapshotPart::Items(versions) => {
@@ -76,16 +75,13 @@ impl<'a> BackupKeyPager<'a> {
                     }
                 }
                 SnapshotPart::Leases(leases) => {
-                    for lease in leases {
-                        let left_ms = if has_renewals { lease.left_ms } else { None };
-                        let seconds = left_ms.map_or(lease.ttl_s, |left_ms| left_ms / 1000);
-                        page.seconds_left.insert(lease.id, seconds.min(lease.ttl_s).max(1));
-                    }
+                    page.leases.extend(leases.iter().map(LeaseExpiry::after_restore));
                 }
                 _ => {}
             }
         }
 
+        page.leases.sort_unstable_by_key(|expiry| expiry.lease);
         self.start.clone_from(&page.end);
         Ok(Some(page))
     }
@@ -122,13 +118,15 @@ impl BackupKeyPage {
         }
     }
 
-    /// Returns the keys in order. A key with a lease comes with the seconds that the lease would
-    /// have left after a restore, or 0 if the lease had ended before the backup was made.
-    pub fn into_keys(self) -> impl Iterator<Item = (KeyValue, Option<u64>)> {
-        self.keys.into_iter().map(move |(key, version)| {
-            let seconds = self.seconds_left.get(&version.lease).copied().unwrap_or(0);
-            let seconds = (version.lease != 0).then_some(seconds);
-            (KeyValue { key, ..version }, seconds)
+    /// Returns the keys in order. A key with a lease comes with the expiry that a restore would
+    /// give it, unless the lease had ended before the backup was made.
+    pub fn into_keys(self) -> impl Iterator<Item = (KeyValue, Option<LeaseExpiry>)> {
+        let BackupKeyPage { keys, leases, .. } = self;
+        keys.into_iter().map(move |(key, version)| {
+            let id = version.lease;
+            let found = leases.binary_search_by_key(&id, |expiry| expiry.lease);
+            let expiry = found.map_or(LeaseExpiry::ended(id), |index| leases[index]);
+            (KeyValue { key, ..version }, (id != 0).then_some(expiry))
         })
     }
 }

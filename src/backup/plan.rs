@@ -14,7 +14,7 @@
 use super::error::BackupError;
 use super::scan::BackupScan;
 use super::source::BackupFormat;
-use crate::types::{Lease, Revision, RevisionBump, StoreFormat};
+use crate::types::{Lease, LeaseKind, Revision, RevisionBump, StoreFormat};
 
 /// The destination of a restore or a conversion: a member, or a file.
 #[derive(Clone, Copy, Debug)]
@@ -63,10 +63,20 @@ pub struct RestorePlan {
     pub(super) compacts: bool,
     /// True if keys beyond mökv's limits are kept, which only a file for etcd can do.
     pub(super) keeps_oversized: bool,
-    /// True if leases get their whole TTL again, and the claims (the records of the calls that wait
-    /// for a lock) are dropped. That is needed after replaying an archive's log, which records
-    /// neither renewals nor claims.
-    pub(super) restarts_leases: bool,
+    /// True if the claims (the records of the calls that wait for a lock) are dropped. That is
+    /// needed after replaying an archive's log, which does not record them.
+    pub(super) drops_claims: bool,
+}
+
+impl RestorePlan {
+    /// Returns whether the restore keeps a lease. A key lease that has lost its key is part of the
+    /// history, and is dropped with it, as by a compaction.
+    pub(super) fn keeps_lease(&self, lease: &Lease) -> bool {
+        match lease.kind {
+            LeaseKind::Orphaned { revision, .. } => revision.0 > self.first_revision,
+            LeaseKind::Ordinary | LeaseKind::Key => true,
+        }
+    }
 }
 
 /// Plans a restore. Fails if the target cannot hold the data.
@@ -112,7 +122,7 @@ pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestoreP
         // etcd removes compacted versions in the background, so its file may still contain some.
         compacts: first > compacted || scan.format.is_none(),
         keeps_oversized: target.kind == BackupFormat::Etcd,
-        restarts_leases: scan.is_replayed,
+        drops_claims: scan.is_replayed,
     })
 }
 
@@ -127,7 +137,7 @@ fn check_limits(scan: &BackupScan, target: &RestoreTarget) -> Result<Vec<String>
         return reject(format!("{cause}; change this in etcd, and save a new snapshot"));
     }
 
-    if is_from_etcd && scan.lease_count > Lease::MAX_COUNT {
+    if is_from_etcd && scan.stats.ordinary_lease_count > Lease::MAX_COUNT {
         return reject(format!(
             "the file is too large: it has more than {} leases; revoke some in etcd",
             Lease::MAX_COUNT
@@ -164,7 +174,7 @@ fn check_limits(scan: &BackupScan, target: &RestoreTarget) -> Result<Vec<String>
     Ok(warnings)
 }
 
-/// Returns the lowest memory limit under which a member holds the live keys.
+/// Returns the lowest memory limit under which a member holds the live keys and the leases.
 pub(super) fn min_memory_bytes(scan: &BackupScan) -> usize {
     scan.stats.live_bytes.div_ceil(7) * 8
 }
@@ -180,6 +190,8 @@ pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
 /// that would prevent a rollback.
 fn store_format(scan: &BackupScan) -> StoreFormat {
     match scan.format {
+        // The archived cluster has finalized its upgrade, perhaps only after the base backup.
+        Some(base) if scan.has_extended_puts => base.max(StoreFormat::EXTENDED_TXNS),
         // The data is an archived backup plus later changes. In between, the leader may have
         // upgraded the cluster's store format automatically, so use at least the format that such
         // an upgrade reaches.

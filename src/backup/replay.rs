@@ -6,15 +6,14 @@
 //! again, because a single revision can exceed every limit of a request, and can refer to a lease
 //! that no longer exists.
 
-use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 
 use super::error::BackupError;
-use super::scan::LiveKeys;
-use super::source::{LEASES_PER_PART, PartReader};
+use super::replayed_leases::ReplayedLeases;
+use super::source::{BackupFormat, LEASES_PER_PART, PartReader};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
-use crate::types::Lease;
+use crate::types::{Lease, Revision};
 
 /// The events that follow a backup. They can be read several times.
 pub trait EventSource: Send + 'static {
@@ -46,23 +45,26 @@ impl EventSource for Cursor<Vec<KeyValue>> {
 }
 
 /// Reads a base backup and the log after it as one sequence of snapshot parts: the header, the
-/// log's leases, the rest of the backup, the log's events, and the footer.
+/// leases, the rest of the backup, the log's events, and the footer.
+///
+/// The leases precede the versions, but depend on them. So the first pass returns none.
 pub(super) struct BackupReplay {
     base: Box<dyn PartReader + Send>,
     changes: Box<dyn EventSource>,
     /// The revision to restore. Later versions are left out.
     last_revision: u64,
-    /// The leases of the keys that were written by the replayed log, sorted by id. Each replaces
-    /// the backup's lease with the same id, because that id may have been granted again with
-    /// another TTL.
-    leases: Vec<Lease>,
+    /// Collects what the first pass shows about the leases. The caller then takes it, and sets
+    /// `leases` from it.
+    pub(super) first_pass: Option<ReplayedLeases>,
+    /// The leases at `last_revision`, which replace those of the backup.
+    pub(super) leases: Vec<Lease>,
     stage: BackupReplayStage,
 }
 
 #[derive(Clone, Copy)]
 enum BackupReplayStage {
     Header,
-    /// Returns the chunk of the log's leases with this index.
+    /// Returns the chunk of the leases with this index.
     Leases(usize),
     Base,
     Log,
@@ -70,8 +72,10 @@ enum BackupReplayStage {
 }
 
 impl BackupReplay {
+    /// Prepares the replay of `changes` on `base`, which is a file in the format `kind`.
     pub(super) fn new(
         base: Box<dyn PartReader + Send>,
+        kind: BackupFormat,
         changes: impl EventSource,
         last_revision: u64,
     ) -> BackupReplay {
@@ -79,50 +83,10 @@ impl BackupReplay {
             base,
             changes: Box::new(changes),
             last_revision,
+            first_pass: Some(ReplayedLeases::new(kind, Revision(last_revision))),
             leases: Vec::new(),
             stage: BackupReplayStage::Header,
         }
-    }
-
-    /// Recreates the leases of the keys that the replayed log wrote, because the log records no
-    /// lease grants. `ttls` has the TTLs that the archiver looked up. Keys whose current version is
-    /// among the first `base_versions` are skipped, because the backup has their leases.
-    ///
-    /// Returns the total number of leases, including those of the backup.
-    pub(super) fn add_leases(
-        &mut self,
-        keys: &LiveKeys,
-        base_versions: u64,
-        ttls: &BTreeMap<i64, u64>,
-    ) -> usize {
-        let [min_ttl_s, max_ttl_s] = [Lease::MIN_TTL_S, Lease::MAX_TTL_S].map(i64::cast_unsigned);
-        let mut leases = BTreeMap::new();
-        let mut count = keys.lease_ids.len();
-
-        for key in keys.iter().filter(|key| key.lease != 0 && key.position > base_versions) {
-            // Several keys can share a lease.
-            if leases.contains_key(&key.lease) {
-                continue;
-            }
-
-            // The archive's log has no TTL for a lease that had ended when the archiver looked it
-            // up. Keep the backup's lease then. If the backup lacks it too, create it with the
-            // minimum TTL, so that its keys expire soon.
-            let logged_ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
-            let is_in_base = !keys.has_missing_lease(key);
-            if logged_ttl_s == 0 && is_in_base {
-                continue;
-            }
-
-            let ttl_s = logged_ttl_s.clamp(min_ttl_s, max_ttl_s);
-            leases.insert(key.lease, Lease::new(key.lease, ttl_s));
-            if !is_in_base {
-                count += 1;
-            }
-        }
-
-        self.leases = leases.into_values().collect();
-        count
     }
 }
 
@@ -152,12 +116,11 @@ impl PartReader for BackupReplay {
                     }
                 }
                 BackupReplayStage::Base => match self.base.next_part()? {
-                    Some(Leases(mut leases)) => {
-                        // Drop the backup's leases that were already returned with a TTL from the
-                        // archive's log, so that no id appears twice.
-                        let find = |id| self.leases.binary_search_by_key(&id, |logged| logged.id);
-                        leases.retain(|lease| find(lease.id).is_err());
-                        (Some(Leases(leases)), BackupReplayStage::Base)
+                    Some(Leases(leases)) => {
+                        if let Some(replayed) = &mut self.first_pass {
+                            leases.iter().for_each(|lease| replayed.add_base_lease(lease));
+                        }
+                        (None, BackupReplayStage::Base)
                     }
                     // The footer must follow the log's events. The backup is still read to its end,
                     // which verifies it.
@@ -175,6 +138,9 @@ impl PartReader for BackupReplay {
 
             if let Some(Items(items)) = &mut part {
                 items.retain(|item| item.mod_revision.cast_unsigned() <= self.last_revision);
+                if let Some(replayed) = &mut self.first_pass {
+                    items.iter().for_each(|item| replayed.add_version(item));
+                }
             }
             if part.is_some() {
                 return Ok(part);

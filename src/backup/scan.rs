@@ -5,6 +5,8 @@
 //! of each *live key*, one that exists at the last revision. A version is *oversized* if etcd
 //! accepted it, but it exceeds mökv's limits for a key or a value.
 
+use std::collections::BTreeMap;
+
 use hashbrown::HashTable;
 
 use super::error::BackupError;
@@ -12,8 +14,8 @@ use super::limits::{OversizedKeys, fits_limits, hash};
 use super::source::PartReader;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
-use crate::store::{StateHash, Version};
-use crate::types::StoreFormat;
+use crate::store::{KEY_LEASE_BYTES, LEASE_BYTES, StateHash, Version};
+use crate::types::{Lease, LeaseKind, StoreFormat};
 
 /// The memory that a key takes in [`LiveKeys`], not counting its name. It includes the extra space
 /// while the table grows.
@@ -34,6 +36,8 @@ pub(super) struct BackupScan {
     /// True if the source is a backup from an archive, plus the later changes from that archive's
     /// log.
     pub(super) is_replayed: bool,
+    /// True if a replayed put has created a key lease, or has set the version of its key.
+    pub(super) has_extended_puts: bool,
     pub(super) is_auth_enabled: bool,
     /// The reason why mökv's store cannot hold the users and roles, if it cannot.
     pub(super) auth_limit_error: Option<String>,
@@ -46,7 +50,6 @@ pub(super) struct BackupScan {
     pub(super) bumped_to: Option<u64>,
     /// True if `etcdutl` has bumped the file's revision, and no etcd has run on it since.
     pub(super) is_newly_bumped: bool,
-    pub(super) lease_count: usize,
     pub(super) has_quotas: bool,
     pub(super) stats: VersionStats,
 }
@@ -60,7 +63,9 @@ pub(super) struct VersionStats {
     pub(super) version_count: u64,
     /// The sum of the hashes of all versions that a store can hold.
     pub(super) hash: StateHash,
-    /// The memory of the live keys in a store.
+    /// The number of leases that do not belong to a key. An estimate leaves it at 0.
+    pub(super) ordinary_lease_count: usize,
+    /// The memory of the live keys and the leases in a store.
     pub(super) live_bytes: usize,
     pub(super) max_value_bytes: usize,
     pub(super) oversized: OversizedKeys,
@@ -72,6 +77,9 @@ pub(super) struct VersionStats {
     /// The memory that the history after `first_revision` needs in a store, in addition to the live
     /// keys.
     history_bytes: usize,
+    /// The memory of the key leases that lose their key at each revision that is not scanned yet.
+    /// It is part of the history from that revision on.
+    orphan_bytes: BTreeMap<u64, usize>,
     /// Samples of a revision and the value of `history_bytes` after it. They show how much memory a
     /// compaction to that revision saves.
     checkpoints: Vec<(u64, usize)>,
@@ -102,7 +110,8 @@ impl VersionStats {
                     }
                 }
                 SnapshotPart::Leases(part) => {
-                    keys.lease_ids.extend(part.iter().map(|lease| lease.id))
+                    stats.add_leases(&part);
+                    keys.lease_ids.extend(part.iter().map(|lease| lease.id));
                 }
                 _ => {}
             }
@@ -115,7 +124,8 @@ impl VersionStats {
 
         keys.lease_ids.sort_unstable();
         stats.key_count = Some(keys.table.len());
-        stats.live_bytes = keys.iter().map(|key| key.memory_bytes + INDEXED_KEY_BYTES).sum();
+        stats.live_bytes +=
+            keys.iter().map(|key| key.memory_bytes + INDEXED_KEY_BYTES).sum::<usize>();
         Ok((stats, keys))
     }
 
@@ -124,6 +134,27 @@ impl VersionStats {
     pub(super) fn estimate(&mut self, item: &KeyValue) {
         let allocated_bytes = (item.key.len() + item.value.len() + 64) * 5 / 4;
         self.live_bytes += allocated_bytes + INDEXED_KEY_BYTES + EVENT_BYTES;
+    }
+
+    /// Adds an upper bound for the memory of `count` leases of any kind.
+    pub(super) fn estimate_leases(&mut self, count: usize) {
+        self.live_bytes += count * LEASE_BYTES.max(KEY_LEASE_BYTES);
+    }
+
+    /// Adds leases to the statistics. Orphaned ones must precede the versions.
+    pub(super) fn add_leases(&mut self, leases: &[Lease]) {
+        for lease in leases {
+            match lease.kind {
+                LeaseKind::Ordinary => {
+                    self.ordinary_lease_count += 1;
+                    self.live_bytes += LEASE_BYTES;
+                }
+                LeaseKind::Key => self.live_bytes += KEY_LEASE_BYTES,
+                LeaseKind::Orphaned { revision, .. } => {
+                    *self.orphan_bytes.entry(revision.0).or_default() += KEY_LEASE_BYTES;
+                }
+            }
+        }
     }
 
     /// Adds the next version to the statistics, and applies it to `keys`.
@@ -138,6 +169,7 @@ impl VersionStats {
                 self.checkpoints.push((self.last_revision, self.history_bytes));
             }
             self.last_revision = revision;
+            self.history_bytes += self.orphan_bytes.remove(&revision).unwrap_or(0);
         }
 
         // Measure the version as a store would hold it. A version beyond mökv's size limits cannot

@@ -64,7 +64,7 @@ impl PartSelector {
             last_revision: last,
             format,
             compacts,
-            restarts_leases,
+            drops_claims,
             ..
         } = self.plan;
         while let Some(mut part) = self.source.next_part()? {
@@ -78,12 +78,8 @@ impl PartSelector {
                     *keys = self.plan.key_count.unwrap_or(*keys);
                 }
                 SnapshotPart::Items(items) if compacts => self.compact(items)?,
-                SnapshotPart::Leases(leases) if restarts_leases => {
-                    for lease in leases {
-                        lease.left_ms = None;
-                    }
-                }
-                SnapshotPart::Claims(_) if restarts_leases => continue,
+                SnapshotPart::Leases(leases) => leases.retain(|lease| self.plan.keeps_lease(lease)),
+                SnapshotPart::Claims(_) if drops_claims => continue,
                 SnapshotPart::Footer if !self.live.is_empty() => {
                     return Err(BackupError::FileChanged);
                 }

@@ -9,10 +9,16 @@
 //! A key gets its prior version back, unless it was written after the range. Without `until`, the
 //! range extends to the present, and only deletes are undone. A key that already equals its prior
 //! version needs no step, so a repeated undo does only the remaining work.
+//!
+//! A key returns with its old lease, and is skipped if that no longer exists. The exception is a
+//! key with a TTL whose lease a compaction has dropped. It gets a new one, if an archive proves
+//! that its TTL has time left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+
+use super::leases::may_be_key_lease;
 
 /// The memory that a key takes in the scan and in the plan, not counting its name and its value.
 const KEY_OVERHEAD_BYTES: usize = 512;
@@ -61,6 +67,23 @@ pub struct PriorVersion {
     pub revision: u64,
     /// The id of the key's lease, or 0.
     pub lease: i64,
+}
+
+/// The TTL of a deleted key, which provably lasts until a given time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProvenTtl {
+    /// The TTL after a renewal, in seconds.
+    pub ttl_s: u64,
+    /// The earliest time at which the key would have expired, in milliseconds since 1970.
+    pub ends_ms: u64,
+}
+
+impl ProvenTtl {
+    /// Returns the whole seconds that are left at `now_ms`.
+    #[must_use]
+    pub fn remaining_s(self, now_ms: u64) -> u64 {
+        (self.ends_ms.saturating_sub(now_ms) / 1000).min(self.ttl_s)
+    }
 }
 
 /// Collects the versions of the keys that may have changed in the undo range. For each key, the
@@ -127,6 +150,8 @@ pub struct UndoStep {
     pub key: Bytes,
     /// The version to write, or `None` for a delete.
     pub before: Option<PriorVersion>,
+    /// The TTL to write in place of a lease that a compaction has dropped.
+    pub new_ttl: Option<ProvenTtl>,
     /// The key's current `mod_revision`, or 0 if it does not exist. The undo writes the key only if
     /// this still holds, so that it overwrites no concurrent write.
     pub expected_revision: u64,
@@ -205,9 +230,27 @@ impl UndoScan {
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
+    /// Returns the keys to write back whose lease is in `ended_leases` and may have been a key
+    /// lease, each with the id of that lease.
+    pub fn keys_with_own_lease(&self, ended_leases: &BTreeSet<i64>) -> BTreeMap<Bytes, i64> {
+        let with_own_lease = |(name, key): (&Bytes, &UndoKeyState)| {
+            let PriorVersion { lease, revision, .. } = *key.before.as_ref()?;
+            let is_wanted = ended_leases.contains(&lease)
+                && may_be_key_lease(lease, revision)
+                && !key.is_as_before(ended_leases);
+            is_wanted.then(|| (name.clone(), lease))
+        };
+        self.keys.iter().filter_map(with_own_lease).collect()
+    }
+
     /// Returns the steps in the order of their keys. `ended_leases` has the ids of the leases that
-    /// no longer exist.
-    pub fn plan(self, ended_leases: &BTreeSet<i64>, policy: UndoPolicy) -> Vec<UndoStep> {
+    /// no longer exist, and `new_ttls` has a replacement for some of them.
+    pub fn plan(
+        self,
+        ended_leases: &BTreeSet<i64>,
+        new_ttls: &BTreeMap<i64, ProvenTtl>,
+        policy: UndoPolicy,
+    ) -> Vec<UndoStep> {
         let step = |(name, key): (Bytes, UndoKeyState)| {
             if key.is_as_before(ended_leases) {
                 return None;
@@ -237,8 +280,10 @@ impl UndoScan {
                 key.present.is_none_or(|present| before.value.len() > present.value_bytes)
             });
 
+            let before = key.before;
+            let new_ttl = before.as_ref().and_then(|prior| new_ttls.get(&prior.lease)).copied();
             let mut step =
-                UndoStep { action, key: name, before: key.before, expected_revision, grows };
+                UndoStep { action, key: name, before, new_ttl, expected_revision, grows };
             step.apply_ended_leases(ended_leases, policy);
             Some(step)
         };
@@ -290,7 +335,14 @@ impl UndoStep {
         self.before
             .as_ref()
             .map(|prior| prior.lease)
-            .filter(|id| *id != 0 && self.action.is_write())
+            .filter(|id| *id != 0 && self.action.is_write() && self.new_ttl.is_none())
+    }
+
+    /// Skips the key if it needs a new TTL, and no second of that is left at `now_ms`.
+    pub fn skip_if_expired(&mut self, now_ms: u64) {
+        if self.action.is_write() && self.new_ttl.is_some_and(|ttl| ttl.remaining_s(now_ms) == 0) {
+            self.action = UndoAction::SkipLeaseEnded;
+        }
     }
 
     /// If the write needs a lease in `ended_leases`, skips the key, or removes the lease if the
@@ -314,6 +366,7 @@ impl UndoStep {
 mod tests {
     use super::UndoAction::*;
     use super::*;
+    use crate::types::{Lease, Revision};
 
     const ENDED: i64 = 9;
     const OVERWRITE: UndoPolicy = UndoPolicy { overwrite: true, drop_ended_leases: false };
@@ -345,7 +398,7 @@ mod tests {
         old.iter().for_each(|it| scan.add_before(*it).expect("it fits"));
         scan.add_present(*versions.last().expect("not empty")).expect("it fits");
         let ended = &scan.leases() & &BTreeSet::from([ENDED]);
-        scan.plan(&ended, policy).pop()
+        scan.plan(&ended, &BTreeMap::new(), policy).pop()
     }
 
     #[test]
@@ -389,6 +442,28 @@ mod tests {
                 (step.expected_revision, before.value, before.lease),
                 (revision, "a".into(), lease)
             );
+        }
+    }
+
+    #[test]
+    fn a_proven_ttl_replaces_a_dropped_key_lease_until_it_has_passed() {
+        let id = Lease::first_id_at(Revision(5));
+        let range = UndoRange { base: 10, until: None, timeline: None };
+        let mut scan = UndoScan::new(range, false, usize::MAX);
+        scan.add_before(KeyChange { lease: id, ..version("5=a") }).expect("it fits");
+        scan.add_before(KeyChange { key: b"ordinary", ..version("6=a!") }).expect("it fits");
+        let ended = scan.leases();
+        assert_eq!(scan.keys_with_own_lease(&ended), BTreeMap::from([(Bytes::from("k"), id)]));
+
+        let ttl = ProvenTtl { ttl_s: 60, ends_ms: 100_000 };
+        let mut steps = scan.plan(&ended, &BTreeMap::from([(id, ttl)]), UndoPolicy::default());
+        assert_eq!(steps[1].action, SkipLeaseEnded);
+        assert_eq!((steps[0].new_ttl, steps[0].lease()), (Some(ttl), None));
+        for (now_ms, remaining_s, action) in
+            [(0, 60, Create), (99_000, 1, Create), (99_001, 0, SkipLeaseEnded)]
+        {
+            steps[0].skip_if_expired(now_ms);
+            assert_eq!((ttl.remaining_s(now_ms), steps[0].action), (remaining_s, action));
         }
     }
 

@@ -110,7 +110,6 @@ impl VerifiedBackup {
 
         let revision = reader.revision();
         let versions = stats.version_count;
-        let leases = keys.lease_ids.len();
 
         // Hash the contents rather than the file, whose bytes differ after each restore by
         // `etcdutl`.
@@ -134,7 +133,6 @@ impl VerifiedBackup {
             bumped_to: reader.bumped_to(),
             is_newly_bumped: revision == compacted
                 && compaction.is_bump_pending(reader.bumped_to()),
-            lease_count: leases,
             stats,
             ..BackupScan::default()
         };
@@ -160,9 +158,10 @@ impl VerifiedBackup {
         }
 
         let bytes = self.summary.bytes + changes.position().1;
-        let mut source = Box::new(BackupReplay::new(self.source, changes, revision));
+        let kind = if self.scan.format.is_some() { BackupFormat::Mokv } else { BackupFormat::Etcd };
+        let mut source = Box::new(BackupReplay::new(self.source, kind, changes, revision));
         let progress = |done| progress("replaying", done, bytes);
-        let (stats, keys) = VersionStats::measure(
+        let (mut stats, keys) = VersionStats::measure(
             &mut *source,
             self.scan.compacted,
             self.max_table_bytes,
@@ -174,14 +173,14 @@ impl VerifiedBackup {
         // those that the log wrote.
         let base_versions =
             if revision < self.summary.revision { 0 } else { self.summary.versions };
-        let leases = source.add_leases(&keys, base_versions, ttls);
+        let replayed = source.first_pass.take().expect("this was the first pass");
+        let has_extended_puts = replayed.has_extended_puts;
+        source.leases = replayed.finish(&keys, base_versions, ttls);
+        stats.add_leases(&source.leases);
 
         let keys = keys.iter().count() as u64;
-        let etcd = self.summary.etcd.map(|contents| EtcdContents {
-            keys,
-            leases: leases as u64,
-            ..contents
-        });
+        let leases = source.leases.len() as u64;
+        let etcd = self.summary.etcd.map(|contents| EtcdContents { keys, leases, ..contents });
         Ok(VerifiedBackup {
             summary: BackupSummary {
                 revision,
@@ -192,13 +191,7 @@ impl VerifiedBackup {
             },
             hash: self.hash ^ stats.hash.0,
             source,
-            scan: BackupScan {
-                is_replayed: true,
-                revision,
-                lease_count: leases,
-                stats,
-                ..self.scan
-            },
+            scan: BackupScan { is_replayed: true, has_extended_puts, revision, stats, ..self.scan },
             ..self
         })
     }
@@ -251,7 +244,7 @@ impl VerifiedBackup {
         self.scan.is_auth_enabled
     }
 
-    /// Returns the lowest memory limit under which a member holds the live keys.
+    /// Returns the lowest memory limit under which a member holds the live keys and the leases.
     #[must_use]
     pub fn min_memory_bytes(&self) -> usize {
         min_memory_bytes(&self.scan)
@@ -315,12 +308,6 @@ impl VerifiedBackup {
             progress("reading", self.source.read_bytes(), self.summary.bytes);
             self.source.next_part().transpose()
         }))
-    }
-
-    /// Returns true if the state was replayed from an archive's log, which does not record lease
-    /// renewals.
-    pub(super) fn is_replayed(&self) -> bool {
-        self.scan.is_replayed
     }
 }
 

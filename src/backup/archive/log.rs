@@ -30,6 +30,8 @@ pub struct SegmentSlice {
     pub changes: Vec<ArchivedRevision>,
     /// The TTL in seconds of each lease that the segment's events refer to.
     pub(super) leases: BTreeMap<i64, u64>,
+    /// The earliest end of each key lease, as in [`SegmentContent::key_lease_ends_ms`].
+    pub(super) key_lease_ends_ms: BTreeMap<i64, u64>,
 }
 
 /// Selects whether a reader returns the segments that an idle cluster leaves. They have no
@@ -225,17 +227,24 @@ impl Iterator for ArchiveLogReader {
 
             self.next_revision = end;
             self.relist_count = 0;
-            let SegmentContent { mut changes, leases, .. } = match segment.content() {
-                Ok(content) => content,
-                Err(cause) => {
-                    return Some(Err((start, self.timeline.decode_error(&object, cause))));
-                }
-            };
+            let SegmentContent { mut changes, leases, key_lease_ends_ms, .. } =
+                match segment.content() {
+                    Ok(content) => content,
+                    Err(cause) => {
+                        return Some(Err((start, self.timeline.decode_error(&object, cause))));
+                    }
+                };
 
             // Keep only the revisions from `first_revision` to the end of the range.
             changes.truncate((self.last_revision + 1 - start) as usize);
             changes.drain(..changes.len().min((first - start) as usize));
-            return Some(Ok(SegmentSlice { segment, first_revision: first, changes, leases }));
+            return Some(Ok(SegmentSlice {
+                segment,
+                first_revision: first,
+                changes,
+                leases,
+                key_lease_ends_ms,
+            }));
         }
 
         None

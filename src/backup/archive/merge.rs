@@ -321,6 +321,11 @@ fn join<'a>(segments: impl Iterator<Item = &'a ArchiveSegment>) -> Vec<ArchiveSe
         header.extent = earlier.extent.join(next.extent);
         header.content_bytes += earlier.content_bytes;
         all.changes.extend(content.changes);
+        // A later put outdates the end of its lease, even if its segment records no new one.
+        for id in content.leases.keys() {
+            all.key_lease_ends_ms.remove(id);
+        }
+        all.key_lease_ends_ms.extend(content.key_lease_ends_ms);
         all.leases.extend(content.leases);
         all.probes.extend(content.probes);
     }

@@ -45,7 +45,7 @@
 //! |---|---|
 //! | know the format | `layout`, `segment`, `events` |
 //! | write | `start`, `archiver`, `segment_builder`, `appender`, `job`, `clock` |
-//! | read | `reader`, `restore_point`, `catalog`, `locate`, `times`, `reconnect`, `log` |
+//! | read | `reader`, `restore_point`, `catalog`, `locate`, `times`, `reconnect`, `log`, `key_ttls` |
 //! | delete | `merge`, `prune` |
 //!
 //! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects
@@ -57,6 +57,7 @@ mod catalog;
 mod clock;
 mod events;
 mod job;
+mod key_ttls;
 mod layout;
 mod locate;
 mod log;

@@ -350,7 +350,7 @@ impl TimelineCatalog {
         let total = self.log(base.revision + 1, last).remaining_bytes;
 
         for part in self.changes(base.revision + 1, last) {
-            let SegmentSlice { segment, first_revision: first, changes, leases } = part?;
+            let SegmentSlice { segment, first_revision: first, changes, leases, .. } = part?;
             if !epochs.contains(&segment.header.extent.epoch) {
                 return Err(self.unreadable_error(first, self.timeline.missing_error(first)));
             }

@@ -195,6 +195,11 @@ pub struct SegmentContent {
     /// revision. None of them is beyond the segment's last revision.
     #[prost(message, repeated, tag = "3")]
     pub probes: Vec<RevisionProbe>,
+    /// The earliest time at which each key lease that the events refer to can expire, as of a
+    /// lookup after its last put. It is 0 if the lease had ended, or had become an ordinary one.
+    /// Only `mokv undo` needs it. Archivers of release 0.12.0 omit it, and drop it when they merge.
+    #[prost(btree_map = "int64, uint64", tag = "4")]
+    pub key_lease_ends_ms: BTreeMap<i64, u64>,
 }
 
 /// The events of one revision, and the time by which the source had committed it.
@@ -397,8 +402,8 @@ impl ArchiveSegment {
         let extent =
             ArchiveExtent { start, end, hole_end, epoch: 0, from_ms, to_ms, complete_until_ms };
         let header = ArchiveSegmentHeader { extent, cluster, ..ArchiveSegmentHeader::default() };
-        let segment =
-            ArchiveSegment::new(header, &SegmentContent { changes, leases, probes: Vec::new() });
+        let content = SegmentContent { changes, leases, ..SegmentContent::default() };
+        let segment = ArchiveSegment::new(header, &content);
         segment.header.extent.is_valid().then_some(segment).ok_or(INVALID)
     }
 
@@ -440,7 +445,8 @@ impl ArchiveSegment {
 }
 
 /// Encodes and compresses `content` without a copy of its events, which can be very large.
-fn deflate(SegmentContent { changes, leases, probes }: &SegmentContent) -> io::Result<Vec<u8>> {
+fn deflate(content: &SegmentContent) -> io::Result<Vec<u8>> {
+    let SegmentContent { changes, leases, probes, key_lease_ends_ms } = content;
     let mut out = BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::fast()));
     let mut prefix = Vec::new();
     for change in changes {
@@ -456,8 +462,12 @@ fn deflate(SegmentContent { changes, leases, probes }: &SegmentContent) -> io::R
         out.write_all(&change.encoded)?;
     }
 
-    let rest =
-        SegmentContent { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
+    let rest = SegmentContent {
+        changes: Vec::new(),
+        leases: leases.clone(),
+        probes: probes.clone(),
+        key_lease_ends_ms: key_lease_ends_ms.clone(),
+    };
     out.write_all(&rest.encode_to_vec())?;
     out.into_inner()?.finish()
 }

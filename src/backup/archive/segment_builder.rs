@@ -131,6 +131,8 @@ pub(super) struct SegmentBuilder {
     /// The reported lag drops as each of them is stored.
     pub(super) unconfirmed_probes: VecDeque<UnconfirmedProbe>,
 
+    /// The earliest ends of the key leases in the batch of revisions that is being added.
+    pub(super) key_lease_ends_ms: BTreeMap<i64, u64>,
     /// The content of the segment that is being filled.
     open: SegmentContent,
     open_bytes: usize,
@@ -294,8 +296,10 @@ impl SegmentBuilder {
             }
 
             if !leases.is_empty() {
-                let used = events.iter().filter_map(|event| leases.get_key_value(&event.lease));
-                self.open.leases.extend(used);
+                for id in events.iter().map(|event| event.lease) {
+                    self.open.leases.extend(leases.get_key_value(&id));
+                    self.open.key_lease_ends_ms.extend(self.key_lease_ends_ms.get_key_value(&id));
+                }
             }
 
             // Record the earliest time at which the revision is known to have existed. If the watch

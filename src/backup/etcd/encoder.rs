@@ -24,7 +24,7 @@ use super::{ETCD_STORAGE_VERSION, LeaseRecord};
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
 use crate::store::{KeyValueContent, Store, Version, ViewPage, messages};
-use crate::types::{AuthSnapshotPart, Revision, RevisionBump, SnapshotMeta};
+use crate::types::{AuthSnapshotPart, Lease, LeaseKind, Revision, RevisionBump, SnapshotMeta};
 
 /// All buckets of etcd, in the order of their names.
 const BUCKETS: [&str; 10] = [
@@ -139,10 +139,18 @@ impl EtcdEncoder {
     /// Adds a batch of the store's contents. It drops the *claims*, which record the calls that
     /// wait for a lock, because etcd has none. So in etcd, the key of such a call stays until its
     /// lease ends.
+    ///
+    /// It also drops the key leases that have lost their key. No compaction of etcd would free
+    /// them, so they would stay for their whole TTL.
     pub(crate) fn push(&mut self, ViewPage { mut versions, leases, auth, .. }: ViewPage) {
-        for lease in leases {
-            let record = LeaseRecord { id: lease.id, ttl_s: lease.ttl_s.cast_signed(), left_s: 0 };
-            self.insert("lease", lease.id.to_be_bytes(), record.encode_to_vec());
+        for Lease { id, ttl_s, kind, .. } in leases {
+            let belongs_to_key = match kind {
+                LeaseKind::Ordinary => false,
+                LeaseKind::Key => true,
+                LeaseKind::Orphaned { .. } => continue,
+            };
+            let record = LeaseRecord { id, ttl_s: ttl_s.cast_signed(), left_s: 0, belongs_to_key };
+            self.insert("lease", id.to_be_bytes(), record.encode_to_vec());
         }
         if let Some(part) = auth {
             self.push_auth(*part);

@@ -51,4 +51,8 @@ struct LeaseRecord {
     /// get less than its TTL.
     #[prost(int64, tag = "3")]
     left_s: i64,
+    /// True for a key lease. etcd ignores this field, and treats the lease as an ordinary one. mökv
+    /// needs it to restore more keys with a TTL than it allows ordinary leases.
+    #[prost(bool, tag = "100")]
+    belongs_to_key: bool,
 }

@@ -15,6 +15,7 @@ use prost::Message;
 use super::LeaseRecord;
 use super::bolt::{BoltCursor, BoltReader};
 use crate::backup::error::BackupError;
+use crate::backup::leases::restarted_lease;
 use crate::backup::limits::OversizedKeys;
 use crate::backup::source::{
     BackupFormat, BackupInspection, CHUNK_BYTES, EtcdContents, EtcdHashCheck, LEASES_PER_PART,
@@ -25,7 +26,8 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::AuthStore;
 use crate::types::{
-    AuthRole, AuthSnapshotPart, AuthUser, ClusterId, Lease, MAX_BUMPED_REVISION, SnapshotMeta,
+    AuthRole, AuthSnapshotPart, AuthUser, ClusterId, Lease, LeaseKind, MAX_BUMPED_REVISION,
+    SnapshotMeta,
 };
 
 /// The newest version of etcd, as major and minor, whose files can be read.
@@ -359,14 +361,15 @@ fn read_leases(
     while let Some((key, value)) = bolt.next(&mut cursor)? {
         let record = LeaseRecord::decode(value).ok();
         let record = record.filter(|lease| lease.id != 0 && key[..] == lease.id.to_be_bytes());
-        let LeaseRecord { id, ttl_s, left_s } =
+        let LeaseRecord { id, ttl_s, left_s, belongs_to_key } =
             record.ok_or(BackupError::InvalidRecord("lease"))?;
         if size_of_val(&leases[..]) > max_bytes {
             return Err(BackupError::beyond_memory("leases", max_bytes));
         }
-        let ttl_s = ttl_s.clamp(Lease::MIN_TTL_S, Lease::MAX_TTL_S).cast_unsigned();
-        let left_ms = (left_s > 0).then(|| left_s.cast_unsigned().min(ttl_s) * 1000);
-        leases.push(Lease { left_ms, ..Lease::new(id, ttl_s) });
+        let kind = if belongs_to_key { LeaseKind::Key } else { LeaseKind::Ordinary };
+        let lease = restarted_lease(id, ttl_s.max(0).cast_unsigned(), kind);
+        let left_ms = (left_s > 0).then(|| left_s.cast_unsigned().min(lease.ttl_s) * 1000);
+        leases.push(Lease { left_ms, ..lease });
     }
     leases.sort_unstable_by_key(|lease| lease.id);
     Ok(leases)

@@ -228,6 +228,12 @@ impl<S: SegmentSpool> TimelineArchiver<S> {
         self.leave_on_divergence(opened);
     }
 
+    /// Notes the earliest time at which each key lease of the next revisions can expire, or 0 if it
+    /// has ended or has become an ordinary lease. The times replace those of the previous call.
+    pub fn on_key_lease_ends(&mut self, ends_ms: BTreeMap<i64, u64>) {
+        self.builder.key_lease_ends_ms = ends_ms;
+    }
+
     /// Handles a revision from the watch. `leases` has the TTL of each lease that its events refer
     /// to.
     pub fn on_revision(

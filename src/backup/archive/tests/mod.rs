@@ -5,6 +5,7 @@ mod maintenance;
 mod memory;
 
 use std::assert_matches;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 
@@ -117,6 +118,27 @@ fn a_reader_follows_a_merge_and_a_late_writer_does_not_fork_the_log() {
     assert_eq!(at(&timeline, 18_500), Ok((18, None)));
     merge_all(&timeline, 4);
     assert!(*memory.objects() == merged);
+}
+
+#[test]
+fn a_merge_keeps_the_end_of_a_key_lease_only_from_its_last_put() {
+    let (_, timeline) = timeline([]);
+    let store = |revision: u64, ids: &[i64], ends_ms: &[(i64, u64)]| {
+        let segment = segment_of(event(revision), revision * 1000);
+        let content = SegmentContent {
+            leases: ids.iter().map(|id| (*id, 60)).collect(),
+            key_lease_ends_ms: ends_ms.iter().copied().collect(),
+            ..segment.content().expect("it is intact")
+        };
+        timeline.store(&ArchiveSegment::new(segment.header, &content), None).expect("it is up");
+    };
+    store(2, &[7, 8, 9], &[(7, 1000), (8, 1000), (9, 1000)]);
+    store(3, &[7, 8], &[(7, 2000)]);
+    store(4, &[], &[]);
+
+    merge_all(&timeline, 2);
+    let joined = read(&timeline).log(2, 3).next().expect("it has one").expect("it is intact");
+    assert_eq!(joined.key_lease_ends_ms, BTreeMap::from([(7, 2000), (9, 1000)]));
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests the outcome of a restore for each kind of source, from the bytes of a file to a loaded
 //! store.
 
+mod key_leases;
+
 use std::collections::BTreeMap;
 use std::io::Cursor;
 
@@ -13,7 +15,7 @@ use crate::types::{
     MAX_TXN_BYTES, Revision, SnapshotMeta, StoreFormat,
 };
 
-const LEASE: Lease = Lease { id: 7, ttl_s: 600, left_ms: Some(20_000) };
+const LEASE: Lease = Lease { left_ms: Some(20_000), ..Lease::new(7, 600) };
 
 /// The number of trailing versions that come from an archive's log, or `None` if the source is a
 /// plain file.
@@ -29,7 +31,7 @@ fn history(writes: &[(&str, usize)]) -> Vec<KeyValue> {
         key: key.to_string().into(),
         value: vec![1; *bytes].into(),
         mod_revision,
-        create_revision: if *bytes > 0 { 2 } else { 0 },
+        create_revision: if *bytes > 0 { mod_revision } else { 0 },
         version: (*bytes > 0).into(),
         lease: 0,
     };
@@ -288,13 +290,13 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
     assert_ne!(origin(&[2, 3, 5], false, 7, 2), compacted);
 }
 
-/// Lists a backup at a revision. Returns each key with the seconds left on its lease, and the
+/// Lists a backup at a revision. Returns each key with the expiry of its lease, and the
 /// number of pages.
 fn listed(
     backup: &mut VerifiedBackup,
     revision: u64,
     max_page_bytes: usize,
-) -> (Vec<(KeyValue, Option<u64>)>, usize) {
+) -> (Vec<(KeyValue, Option<LeaseExpiry>)>, usize) {
     let mut pages = BackupKeyPager::new(b"p/", revision, max_page_bytes);
     let mut keys = vec![];
     let mut count = 0;
@@ -339,7 +341,8 @@ fn a_listed_lease_has_the_time_that_a_restore_gives_it() {
     items[1].lease = LEASE.id + 1;
     for (logged, seconds) in [(None, 20), (Some(2), LEASE.ttl_s)] {
         let keys = listed(&mut source(BackupFormat::Mokv, logged, &items), 3, usize::MAX).0;
-        assert_eq!(Vec::from_iter(keys.iter().map(|key| key.1)), [Some(seconds), Some(0)]);
+        let found = Vec::from_iter(keys.iter().map(|key| key.1.map(|expiry| expiry.seconds)));
+        assert_eq!(found, [Some(seconds), Some(0)]);
     }
 }
 
