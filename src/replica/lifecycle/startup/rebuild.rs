@@ -8,8 +8,8 @@ use crate::storage::{
 };
 use crate::store::{KeyValueContent, ReaderKind, Store, ViewPage, messages};
 use crate::types::{
-    ClusterId, Command, CommandError, Entry, Revision, RevisionBump, SnapshotMeta, StoreFormat,
-    StoredLogSummary,
+    ClusterId, Command, CommandError, Entry, LeaseKind, Revision, RevisionBump, SnapshotMeta,
+    StoreFormat, StoredLogSummary,
 };
 
 /// The maximum number of bytes that are read from the store at once, for one part of a backup.
@@ -122,7 +122,8 @@ impl RebuiltStore {
     ///
     /// If `revision` is above the store's, only the current version of each key is kept. A client
     /// that resumes from a revision of the old cluster, whose writes may be lost, then gets a
-    /// compaction error and lists the keys again.
+    /// compaction error and lists the keys again. The leases of deleted keys with a TTL are dropped
+    /// with that history.
     pub fn into_parts(self, revision: Revision) -> SnapshotPartStream {
         let RebuiltStore { cluster, meta, mut store } = self;
         assert!(revision >= store.revision(), "a revision never falls");
@@ -138,6 +139,8 @@ impl RebuiltStore {
         let pages = std::iter::from_fn(move || {
             let mut page = store.next_page(view.as_mut()?, PAGE_BYTES).expect("the view is open");
             page.versions.retain(|version| !is_bumped || store.get(version.key()) == Some(version));
+            page.leases
+                .retain(|lease| !is_bumped || !matches!(lease.kind, LeaseKind::Orphaned { .. }));
             view.take_if(|_| page.is_last);
             Some(page.for_backup())
         });
@@ -159,4 +162,34 @@ fn parts_of(
         is_last.then_some(SnapshotPart::Footer),
     ];
     parts.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::request_op::Request;
+    use crate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+
+    #[test]
+    fn the_lease_of_a_deleted_key_is_dropped_with_the_history() {
+        for (revision, expected) in [(4, &[false, true][..]), (500, &[true])] {
+            let mut state = RebuiltStore::new(ClusterId(1), 0);
+            state.store.replay(Command::Upgrade(StoreFormat::LATEST));
+            for key in ["deleted", "kept"] {
+                let put = PutRequest { key: key.into(), ttl: Some(60), ..PutRequest::default() };
+                let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+                let txn = TxnRequest { success, ..TxnRequest::default() };
+                state.store.replay(Command::Txn(Box::new(txn)));
+            }
+            state.store.replay(Command::Delete { key: "deleted".into() });
+
+            let mut has_key = Vec::new();
+            for part in state.into_parts(Revision(revision)) {
+                if let Ok(SnapshotPart::Leases(leases)) = part {
+                    has_key.extend(leases.iter().map(|lease| lease.kind == LeaseKind::Key));
+                }
+            }
+            assert_eq!(has_key, expected, "{revision}");
+        }
+    }
 }

@@ -17,9 +17,10 @@ use super::rebuild::{RebuildError, RebuiltStore};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::storage::{SalvageFinding, SnapshotPart};
-use crate::store::Store;
+use crate::store::{Store, has_extensions};
 use crate::types::{
-    AuthChange, ClusterId, Command, Entry, Index, Lease, LeaseCommand, StoreFormat, UserId,
+    AuthChange, ClusterId, Command, Entry, Index, Lease, LeaseCommand, Revision, StoreFormat,
+    UserId,
 };
 
 /// The time to live that a lease gets if its grant is lost. The lease's holder learns the new value
@@ -39,6 +40,9 @@ struct SalvageRepairs {
     /// A log entry or a part of the snapshot has been lost to corruption. Later commands may depend
     /// on it, so from then on they run without permission checks, and missing leases are recreated.
     has_gap: bool,
+    /// The store's revision at the first lost log entry. Later revisions may differ from the
+    /// original ones, and so may the ids of the key leases that are created at them.
+    last_exact_revision: Option<Revision>,
     /// The leases that have existed in the store since the last gap. If one of them is missing now,
     /// an intact entry has ended it, so it must not be recreated.
     known_leases: BTreeSet<i64>,
@@ -91,6 +95,7 @@ impl SalvagedStore {
     pub fn apply(&mut self, entry: &Entry) -> Result<(), RebuildError> {
         let SalvagedStore { state, repairs } = self;
         if entry.index() > state.meta.index.next() {
+            repairs.last_exact_revision.get_or_insert(state.store.revision());
             repairs.note_gap(&mut state.store);
         }
 
@@ -149,7 +154,15 @@ impl SalvageRepairs {
         match &command {
             Command::Lease(LeaseCommand::Grant { id, .. }) => _ = self.known_leases.insert(*id),
             Command::Claim(claim) => self.provide_lease(store, claim.lease),
-            Command::Txn(txn) => self.provide_leases(store, txn),
+            // The id may have gone to the lease of another key, which a revoke would delete.
+            Command::Lease(LeaseCommand::Revoke(id)) if self.is_renumbered(store, *id) => return,
+            Command::Txn(txn) => {
+                // The extensions prove that the upgrade was finalized, perhaps in a lost entry.
+                if store.format() < StoreFormat::EXTENDED_TXNS && has_extensions(txn) {
+                    store.replay(Command::Upgrade(StoreFormat::EXTENDED_TXNS));
+                }
+                self.provide_leases(store, txn);
+            }
             _ => {}
         }
 
@@ -167,6 +180,12 @@ impl SalvageRepairs {
         }
     }
 
+    /// Returns whether `id` names a key lease that was created after a lost log entry.
+    fn is_renumbered(&self, store: &Store, id: i64) -> bool {
+        self.last_exact_revision.is_some_and(|exact| Lease::created_at(id) > Some(exact))
+            && store.lease(id).is_some_and(|lease| lease.belongs_to_key())
+    }
+
     /// Creates the leases that the puts of `txn` refer to, if their grants may be lost.
     fn provide_leases(&mut self, store: &mut Store, txn: &TxnRequest) {
         for operation in txn.success.iter().chain(&txn.failure) {
@@ -180,7 +199,8 @@ impl SalvageRepairs {
 
     /// Creates the lease `id` if its grant may be lost.
     fn provide_lease(&mut self, store: &mut Store, id: i64) {
-        if id == 0 || !self.known_leases.insert(id) {
+        // A put with a TTL creates its lease without a grant, so a lease can exist and be unknown.
+        if id == 0 || !self.known_leases.insert(id) || store.lease(id).is_some() {
             return;
         }
 
@@ -204,9 +224,7 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::{AuthUserGrantRoleRequest, PutRequest, RequestOp};
     use crate::proto::mvccpb::KeyValue;
-    use crate::types::{
-        AuthUser, EntryBuilder, EntryKind, HistoryStart, Revision, SnapshotMeta, Term,
-    };
+    use crate::types::{AuthUser, EntryBuilder, EntryKind, HistoryStart, SnapshotMeta, Term};
 
     fn grant(id: i64, ttl_s: u64) -> Command {
         Command::Lease(LeaseCommand::Grant { id, ttl_s })
@@ -217,7 +235,14 @@ mod tests {
     }
 
     fn put(key: &'static str, lease: i64) -> Command {
-        let put = PutRequest { key: key.into(), lease, ..PutRequest::default() };
+        txn_of(PutRequest { key: key.into(), lease, ..PutRequest::default() })
+    }
+
+    fn put_with_ttl(key: &'static str) -> Command {
+        txn_of(PutRequest { key: key.into(), ttl: Some(60), ..PutRequest::default() })
+    }
+
+    fn txn_of(put: PutRequest) -> Command {
         let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
         Command::Txn(Box::new(TxnRequest { success, ..TxnRequest::default() }))
     }
@@ -294,6 +319,27 @@ mod tests {
             let (store, findings) = salvage(&log, lost);
             assert_eq!((store.len(), store.lease_count(), findings), (0, 0, vec![]), "{lost}");
         }
+    }
+
+    #[test]
+    fn a_key_with_a_ttl_outlasts_a_lost_upgrade_and_keeps_its_own_lease() {
+        let id = Lease::first_id_at(Revision(2));
+        let log = [Command::Upgrade(StoreFormat::LATEST), put_with_ttl("a"), put("a", id)];
+        let (store, findings) = salvage(&log, 0);
+        assert_eq!((store.format(), findings), (StoreFormat::EXTENDED_TXNS, vec![]));
+        assert_eq!(store.leased_keys(id).count(), 1);
+        assert!(store.lease(id).is_some_and(|lease| lease.belongs_to_key() && lease.ttl_s == 60));
+    }
+
+    #[test]
+    fn a_revoke_deletes_no_key_that_has_taken_over_the_id_of_a_lost_one() {
+        let revoke =
+            |revision| Command::Lease(LeaseCommand::Revoke(Lease::first_id_at(Revision(revision))));
+        let puts = ["before", "lost", "after"].map(put_with_ttl);
+        let log =
+            [&[Command::Upgrade(StoreFormat::LATEST)][..], &puts, &[revoke(2), revoke(3)]].concat();
+        let (store, _) = salvage(&log, 2);
+        assert!(store.len() == 1 && store.get(b"after").is_some());
     }
 
     #[test]
