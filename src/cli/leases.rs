@@ -4,35 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use mokv_client::{Client, Error, KeyValue, Pages};
+use mokv_client::{Client, Error, KeyValue, LeaseTimes, Pages};
 
-use super::bulk::request_window::CallLimiter;
 use super::exit::CliError;
-
-/// The lease of an exported key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LeaseExpiry {
-    /// The lease id in the cluster that was exported. Keys with the same id must expire together.
-    pub(super) lease: i64,
-    /// The time that the lease had left, or 0 if it had ended.
-    pub(super) seconds: u64,
-}
+use crate::backup::LeaseExpiry;
 
 /// The longest time that reading a page of keys may have taken for an export to prefetch the next
 /// page while it looks up leases. On a slower link, the page and the lookups would delay each other
 /// until their attempts time out.
 const MAX_PREFETCH_PAGE_TIME: Duration = Duration::from_millis(150);
 
-/// The remaining TTLs of the leases that an export encounters. Each lease is looked up once, with
-/// the first page of keys that uses it, so all its keys are exported with the same TTL.
+/// The remaining TTLs of the leases that an export encounters, by lease id.
 #[derive(Default)]
 pub(super) struct LeaseTtlCache {
-    /// The seconds that each lease had left when it was looked up, by lease id. 0 means that it had
-    /// ended.
-    seconds: BTreeMap<i64, u64>,
+    /// The ordinary leases. Each is looked up once, with the first page of keys that uses it, so
+    /// all its keys are exported with the same TTL.
+    shared: BTreeMap<i64, LeaseExpiry>,
+    /// The leases of the current page that belong to a key or have ended. There can be one for each
+    /// exported key, so they are not kept for later pages.
+    of_page: BTreeMap<i64, LeaseExpiry>,
     /// The next page, if it was fetched during the lease lookups for the previous one.
     prefetched: Option<TimedPage>,
-    calls: CallLimiter,
 }
 
 /// The result of reading a page, and the time that it took.
@@ -58,37 +50,57 @@ impl LeaseTtlCache {
         };
         let page = page?;
 
+        self.of_page.clear();
         let ids = page.iter().flatten().map(|pair| pair.lease);
         let unknown =
-            BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.seconds.contains_key(id)));
-        if !unknown.is_empty() {
-            let fetch_ttl = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
-            let prefetched = async {
-                if elapsed <= MAX_PREFETCH_PAGE_TIME { Some(read_timed(pages).await) } else { None }
-            };
-            let (ttls, prefetched) =
-                tokio::join!(self.calls.call_each(unknown, fetch_ttl), prefetched);
-            self.seconds.extend(ttls?);
-            self.prefetched = prefetched;
+            BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.shared.contains_key(id)));
+        if unknown.is_empty() {
+            return Ok(page);
+        }
+
+        let prefetched = async {
+            if elapsed <= MAX_PREFETCH_PAGE_TIME { Some(read_timed(pages).await) } else { None }
+        };
+        let (expiries, prefetched) = tokio::join!(look_up(client, unknown), prefetched);
+        self.prefetched = prefetched;
+        for expiry in expiries? {
+            let is_shared = expiry.seconds > 0 && expiry.key_ttl_s.is_none();
+            let cache = if is_shared { &mut self.shared } else { &mut self.of_page };
+            cache.insert(expiry.lease, expiry);
         }
         Ok(page)
     }
 
+    /// Returns the expiry of a key of the current page, if it has a lease.
     pub(super) fn expiry_of(&self, pair: &KeyValue) -> Option<LeaseExpiry> {
-        Some(LeaseExpiry { lease: pair.lease, seconds: *self.seconds.get(&pair.lease)? })
+        self.of_page.get(&pair.lease).or_else(|| self.shared.get(&pair.lease)).copied()
     }
 }
 
-/// Returns the remaining seconds of a lease, or 0 if it has ended. Servers round down, so a live
-/// lease is reported with at least 1 second.
-pub(super) async fn seconds_left(client: &Client, id: i64) -> Result<u64, Error> {
-    match client.time_to_live(id, false).await {
-        // A new leader extends every lease beyond its granted time to live, so cap the result at
-        // that.
-        Ok(lease) => Ok(lease.ttl.min(lease.granted_ttl).max(1).cast_unsigned()),
-        Err(error) if error.is_not_found() => Ok(0),
-        Err(error) => Err(error),
+/// Returns the expiry of each of these leases.
+async fn look_up(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<LeaseExpiry>, Error> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
     }
+
+    let ids = Vec::from_iter(ids);
+    let found = client.lease_ttls(&ids).await?;
+    let expiries = ids.into_iter().zip(found).map(|(id, times)| match times {
+        Some(LeaseTimes { granted, remaining, belongs_to_key, .. }) => {
+            LeaseExpiry::live(id, granted.as_secs(), remaining.as_secs(), belongs_to_key)
+        }
+        None => LeaseExpiry::ended(id),
+    });
+    Ok(expiries.collect())
+}
+
+/// Returns those of the leases `ids` that no longer exist.
+pub(super) async fn find_ended(
+    client: &Client,
+    ids: BTreeSet<i64>,
+) -> Result<BTreeSet<i64>, Error> {
+    let ended = look_up(client, ids).await?.into_iter().filter(|expiry| expiry.seconds == 0);
+    Ok(ended.map(|expiry| expiry.lease).collect())
 }
 
 /// Returns an error mapper for a call about the lease `id`, which reports `NotFound` as a missing

@@ -26,7 +26,7 @@ use super::clock::{mono_ms, now};
 use super::messages::{self, PruneMode};
 use super::metrics::{ArchiverMetrics, ArchiverTask};
 use super::reader::ArchiveHandle;
-use super::source::{self, ArchiverEvent, DownloadedBackup, SourceWatchEnd};
+use super::source::{self, ArchiverEvent, BatchLeases, DownloadedBackup, SourceWatchEnd};
 use super::spool::FileSpool;
 use crate::backup::OversizedKey;
 use crate::backup::archive::{
@@ -346,9 +346,10 @@ impl ArchiverDriver<'_> {
                 session.source = Some(member);
                 session.archiver.on_watch_opened(self.now(), source);
             }
-            ArchiverEvent::Received(all, leases) => {
+            ArchiverEvent::Received(all, BatchLeases { ttls, key_lease_ends_ms }) => {
+                session.archiver.on_key_lease_ends(key_lease_ends_ms);
                 for arrival in all {
-                    session.archiver.on_revision(arrival.time, arrival.revision, &leases);
+                    session.archiver.on_revision(arrival.time, arrival.revision, &ttls);
                 }
             }
             ArchiverEvent::Probed { sent, received, revision } => {

@@ -9,6 +9,9 @@
 //!   watch ──> queue ──> look up the lease TTLs, in batches ──┐
 //!   probes, auth fingerprint ────────────────────────────────┴──> events for the archiver
 //! ```
+//!
+//! Each key with a TTL has a *key lease* of its own, so there can be as many new leases as puts.
+//! These are looked up with one call for a whole batch, which any member may answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -29,7 +32,7 @@ use super::spool::temporary_file;
 use crate::backup::archive::{
     ArchiveBucket, BaseBackup, ClockReading, EncodedEvents, SourceStatus,
 };
-use crate::backup::{self, BackupInspection, OversizedKey};
+use crate::backup::{self, BackupInspection, OversizedKey, may_be_key_lease};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::file::{PacedFile, in_temporary_directory};
 
@@ -55,8 +58,9 @@ const MAX_LEASE_CALLS: usize = 128;
 /// The memory limit for revisions that the archiver has not taken yet. A larger revision is
 /// admitted once the queue is empty.
 const QUEUE_BYTES: usize = 8 << 20;
-/// The maximum number of revisions whose leases are looked up together.
-const MAX_BATCH: usize = 1024;
+/// The maximum number of revisions whose leases are looked up together. Each batch takes a round
+/// trip to the source, so this also limits the rate of revisions.
+const MAX_BATCH: usize = 8 << 10;
 
 /// A revision from the watch that is queued for the archiver.
 pub(super) struct ReceivedRevision {
@@ -65,12 +69,34 @@ pub(super) struct ReceivedRevision {
     _memory: OwnedSemaphorePermit,
 }
 
+/// The results of looking up the leases that a batch of revisions uses, by lease id.
+#[derive(Default)]
+pub(super) struct BatchLeases {
+    /// The TTL in seconds, or 0 if the lease has ended.
+    pub(super) ttls: BTreeMap<i64, u64>,
+    /// The earliest time at which a key lease can expire, or 0 if it has ended or is ordinary.
+    pub(super) key_lease_ends_ms: BTreeMap<i64, u64>,
+}
+
+/// Looks up the leases of the revisions from one watch.
+struct LeaseLookup<'a> {
+    client: &'a Client,
+    source: &'a FeedSource,
+    clock: &'a dyn ArchiveBucket,
+    /// False for etcd, which has no key leases.
+    is_mokv: bool,
+    /// The TTLs of ordinary leases. Key leases are not cached, because each put can change their
+    /// end.
+    ttl_cache: BTreeMap<i64, u64>,
+    cache_since_ms: u64,
+}
+
 /// A message from the task that watches the archived cluster to the main loop of
 /// `mokv archive run`, which passes it on to the archiver state machine.
 pub(super) enum ArchiverEvent {
     Opened(FeedSource, SourceStatus),
-    /// A batch of revisions, and the TTLs of the leases that they use.
-    Received(Vec<ReceivedRevision>, BTreeMap<i64, u64>),
+    /// A batch of revisions, and the leases that they use.
+    Received(Vec<ReceivedRevision>, BatchLeases),
     Probed {
         sent: ClockReading,
         received: ClockReading,
@@ -112,7 +138,8 @@ pub(super) async fn run_watch(
         let header = feed.header();
         let cluster = header.cluster_id;
         let revision = header.revision.cast_unsigned();
-        let opened = SourceStatus { cluster, revision, has_random_id: source.is_mokv().await };
+        let is_mokv = source.is_mokv().await;
+        let opened = SourceStatus { cluster, revision, has_random_id: is_mokv };
         let _ = events.send(ArchiverEvent::Opened(source.clone(), opened)).await;
 
         let (queue, waiting) = unbounded_channel();
@@ -125,9 +152,18 @@ pub(super) async fn run_watch(
             Ok(end)
         };
 
+        let lookup = LeaseLookup {
+            client: &client,
+            source: &source,
+            clock: &*clock,
+            is_mokv,
+            ttl_cache: BTreeMap::new(),
+            cache_since_ms: 0,
+        };
+
         // If the watch fails, drain the queue before reporting that: it may hold the last writes of
         // a lost cluster.
-        Err::<!, _>(tokio::try_join!(read, add_leases(&source, waiting, &events))?.0)
+        Err::<!, _>(tokio::try_join!(read, add_leases(lookup, waiting, &events))?.0)
     }
     .await;
     let _ = events.send(ArchiverEvent::SourceWatchEnd(end)).await;
@@ -178,64 +214,97 @@ async fn read_events(
 /// Looks up the lease TTLs of the queued revisions, and sends both to the archiver, until the queue
 /// is closed and empty.
 async fn add_leases(
-    source: &FeedSource,
+    mut lookup: LeaseLookup<'_>,
     mut queue: UnboundedReceiver<ReceivedRevision>,
     events: &Sender<ArchiverEvent>,
 ) -> Result<(), Error> {
-    let mut ttl_cache = BTreeMap::new();
-    let mut cache_since_ms = 0;
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        if ttl_cache.len() > TTL_CACHE_MAX_LEASES
-            || mono_ms() > cache_since_ms + TTL_CACHE_MAX_AGE_MS
-        {
-            ttl_cache = BTreeMap::new();
-            cache_since_ms = mono_ms();
-        }
-
-        let mut ids = BTreeSet::new();
+        let mut ordinary = BTreeSet::new();
+        let mut of_keys = BTreeSet::new();
         let mut oversized = None;
         for put in batch
             .iter()
             .flat_map(|arrival| arrival.revision.1.iter())
             .filter(|version| version.version > 0)
         {
-            ids.extend((put.lease != 0).then_some(put.lease));
+            if lookup.is_mokv && may_be_key_lease(put.lease, put.mod_revision.cast_unsigned()) {
+                of_keys.insert(put.lease);
+            } else if put.lease != 0 {
+                ordinary.insert(put.lease);
+            }
             oversized = oversized.or_else(|| OversizedKey::of(&put.key, &put.value));
         }
 
+        lookup.expire_cache();
         let began = Instant::now();
-        while let Err(error) = look_up_ttls(source, &ids, &mut ttl_cache).await {
-            if queue.is_closed() {
-                return Err(error);
+        let leases = loop {
+            match lookup.look_up(&ordinary, &of_keys).await {
+                Ok(leases) => break leases,
+                Err(error) if queue.is_closed() => return Err(error),
+                Err(error) => pause_for_retry(began, error).await?,
             }
-            pause_for_retry(began, error).await?;
-        }
+        };
 
         if let Some(oversized) = oversized {
             let _ = events.send(ArchiverEvent::Oversized(oversized)).await;
         }
-        let leases = ids.into_iter().map(|id| (id, ttl_cache[&id])).collect();
         let _ = events.send(ArchiverEvent::Received(std::mem::take(&mut batch), leases)).await;
     }
     Ok(())
 }
 
-/// Looks up the TTL of each lease that `ttl_cache` lacks or records as ended, and adds it there.
-async fn look_up_ttls(
-    source: &FeedSource,
-    ids: &BTreeSet<i64>,
-    ttl_cache: &mut BTreeMap<i64, u64>,
-) -> Result<(), Error> {
-    let is_new = |id: &i64| ttl_cache.get(id).is_none_or(|cached_s| *cached_s == 0);
-    let new = Vec::from_iter(ids.iter().copied().filter(is_new));
-    let ask = |id| async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) };
-
-    let mut responses = stream::iter(new).map(ask).buffer_unordered(MAX_LEASE_CALLS);
-    while let Some(response) = responses.next().await {
-        ttl_cache.extend([response?]);
+impl LeaseLookup<'_> {
+    /// Clears the cache if it is too large or too old.
+    fn expire_cache(&mut self) {
+        if self.ttl_cache.len() > TTL_CACHE_MAX_LEASES
+            || mono_ms() > self.cache_since_ms + TTL_CACHE_MAX_AGE_MS
+        {
+            self.ttl_cache.clear();
+            self.cache_since_ms = mono_ms();
+        }
     }
-    Ok(())
+
+    /// Returns the TTLs of all these leases, and the ends of those in `of_keys`.
+    async fn look_up(
+        &mut self,
+        ordinary: &BTreeSet<i64>,
+        of_keys: &BTreeSet<i64>,
+    ) -> Result<BatchLeases, Error> {
+        self.fill_cache(ordinary).await?;
+        let ttls = ordinary.iter().map(|id| (*id, self.ttl_cache[id])).collect();
+        let mut leases = BatchLeases { ttls, ..BatchLeases::default() };
+        if of_keys.is_empty() {
+            return Ok(leases);
+        }
+
+        let ids = Vec::from_iter(of_keys.iter().copied());
+        let sent_ms = self.clock.now_ms();
+        let found = self.client.lease_ttls(&ids).await?;
+        for (id, times) in ids.into_iter().zip(found) {
+            leases.ttls.insert(id, times.as_ref().map_or(0, |times| times.granted.as_secs()));
+
+            // Whole seconds repeat, and so compress better.
+            let own = times.filter(|times| times.belongs_to_key);
+            let ends_ms = own.map_or(0, |times| sent_ms + times.remaining.as_millis() as u64);
+            leases.key_lease_ends_ms.insert(id, ends_ms / 1000 * 1000);
+        }
+        Ok(leases)
+    }
+
+    /// Looks up the TTL of each lease that the cache lacks or records as ended, and adds it there.
+    async fn fill_cache(&mut self, ids: &BTreeSet<i64>) -> Result<(), Error> {
+        let is_new = |id: &i64| self.ttl_cache.get(id).is_none_or(|cached_s| *cached_s == 0);
+        let new = Vec::from_iter(ids.iter().copied().filter(is_new));
+        let source = self.source;
+        let ask = |id| async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) };
+
+        let mut responses = stream::iter(new).map(ask).buffer_unordered(MAX_LEASE_CALLS);
+        while let Some(response) = responses.next().await {
+            self.ttl_cache.extend([response?]);
+        }
+        Ok(())
+    }
 }
 
 /// Waits before the next attempt. Returns the error instead if it is about authentication or

@@ -19,7 +19,7 @@ use super::quota::{json_quota, percent};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{OutputFormat, escape, json_value, print_rows};
-use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
+use crate::server::{KEY_CHARGE_BYTES, key_memory_bytes};
 
 /// The minimum and maximum number of keys and subfolders that `mokv du` requests in one page of the
 /// listing. Within this range, the page size adapts to how long the responses take. The maximum is
@@ -33,7 +33,8 @@ const NAME_BYTES_PER_ENTRY: usize = 128;
 const HELP: &str = "\
 Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
 values need on each member, and SIZE their length. CHARGE is what a quota counts: SIZE, and 128 bytes for each key. \
-The history is the memory that a compaction frees. A lease takes memory until it ends, also without keys.
+The history is the memory that a compaction frees. A lease takes memory until it ends, also without keys. \
+A key with a TTL has a lease of its own, which counts as history once the key is deleted.
 
 On etcd, reads all keys and values with the prefix. MEMORY is then an estimate for mökv, and the history and \
 the leases are left out.
@@ -74,6 +75,9 @@ struct FolderUsage {
     total: BrowseEntry,
     /// The memory that a compaction would free, for all keys of the cluster.
     history_bytes: u64,
+    /// The memory of all leases, except those that count as history. A member of release 0.12.0
+    /// reports 0.
+    lease_bytes: u64,
 }
 
 /// The figures that mökv reports, and etcd does not.
@@ -157,6 +161,7 @@ async fn measure(
         spinner.set_message(format!("{} keys", folder.total.keys));
         request.from = page.next;
         folder.history_bytes = page.history_bytes;
+        folder.lease_bytes = page.lease_bytes;
         if request.from.is_empty() {
             spinner.finish_and_clear();
             folder.keep_largest(limit);
@@ -264,7 +269,7 @@ fn print(
     if let Some(LeasesAndQuotas { leases, quotas }) = extras {
         json["history_bytes"] = folder.history_bytes.into();
         json["leases"] = (*leases).into();
-        json["lease_bytes"] = (leases * LEASE_BYTES as u64).into();
+        json["lease_bytes"] = folder.lease_bytes.into();
         json["quotas"] = Value::from_iter(quotas.iter().map(json_quota));
     }
 
@@ -279,7 +284,7 @@ fn print(
 /// Returns the rows of the table: the largest entries, the sum of the others and the total. For
 /// mökv, the history, the leases and the quotas follow.
 fn table(folder: &FolderUsage, extras: Option<&LeasesAndQuotas>) -> Vec<[String; 5]> {
-    let FolderUsage { entries, count, total, history_bytes } = folder;
+    let FolderUsage { entries, count, total, history_bytes, lease_bytes } = folder;
     let size = |bytes: u64| HumanBytes(bytes).to_string();
     let none = String::new;
     let row = |entry: &BrowseEntry, name: &str| {
@@ -304,7 +309,8 @@ fn table(folder: &FolderUsage, extras: Option<&LeasesAndQuotas>) -> Vec<[String;
     rows.push([size(*history_bytes), none(), none(), none(), "(history of all keys)".to_owned()]);
     if *leases > 0 {
         let name = format!("(leases of all keys: {leases})");
-        rows.push([size(leases * LEASE_BYTES as u64), none(), none(), none(), name]);
+        let memory = if *lease_bytes > 0 { size(*lease_bytes) } else { none() };
+        rows.push([memory, none(), none(), none(), name]);
     }
     for quota in quotas {
         let prefix = escape(&quota.prefix);

@@ -37,7 +37,7 @@ backup and its whole log. Only the changes in the log have a time; one marked wi
 
 Also works on etcd 3.4 to 3.7. To return to a version, use `mokv undo`. Only the audit log has the authors of changes.
 
-Output, a line a version; VERSION is 1 for a put that created the key, and 0 for a delete:
+Output, a line a version; VERSION counts the puts since the key was created, unless a put has set it, and is 0 for a delete:
   plain  REVISION, PUT or DELETE, VERSION, with an archive TIME, and VALUE, between tabs (the default)
   json   {\"type\", \"key\", \"value\", \"encoding\", \"revision\", \"version\", \"lease\"}, and with an
          archive \"time\" and \"late\", as in `mokv archive log`

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use indicatif::ProgressBar;
 use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 
-use crate::backup::BackupKeyPager;
+use crate::backup::{BackupKeyPager, LeaseExpiry};
 use crate::cli::archive::for_client;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note};
@@ -26,7 +26,7 @@ use crate::cli::history_source::{
     HistorySource, OpenedBackup, PointInTimeSourceArgs, max_held_bytes, revision_of,
 };
 use crate::cli::input::point_in_time::{self, RestorePoint};
-use crate::cli::leases::{LeaseExpiry, LeaseTtlCache};
+use crate::cli::leases::LeaseTtlCache;
 use crate::cli::output::{self, key_progress_bar, write_json};
 use format::ExportLine;
 pub(crate) use import::{ImportArgs, import};
@@ -39,6 +39,7 @@ Writes the keys of one revision, a line each, whatever --output says:
 
 A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"base64\". \
 A key with a lease also has \"lease\", its id, and \"ttl\", the seconds that it has left; 0 if it has ended since. \
+A key with a TTL of its own also has \"key_ttl\", the seconds that a renewal gives it. \
 The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
 If it lacks over half of the keys in FILE, it first renames FILE, and warns. The new name is FILE.kept-N if the \
 cluster has gone back or --prefix excludes those keys, and otherwise FILE.previous, which is replaced each time. \
@@ -231,8 +232,7 @@ fn read_backup(
     while let Some(page) =
         pages.next(&mut opened.backup, output::progress()).map_err(|error| opened.failed(error))?
     {
-        for (pair, seconds) in page.into_keys() {
-            let expiry = seconds.map(|seconds| LeaseExpiry { lease: pair.lease, seconds });
+        for (pair, expiry) in page.into_keys() {
             on_key(&for_client(pair), expiry)?;
         }
     }

@@ -13,6 +13,7 @@
 //! write is guarded by a compare, so it never overwrites a change that the plan did not see.
 
 mod args;
+mod key_ttls;
 mod sources;
 mod writes;
 
@@ -23,10 +24,10 @@ use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
 use tracing::Level;
 
-use crate::backup::undo::{PriorVersion, UndoAction, UndoRange, UndoStep};
-use crate::cli::bulk::request_window::CallLimiter;
+use crate::backup::undo::{PriorVersion, UndoAction, UndoRange, UndoScan, UndoStep};
 use crate::cli::exit::{CliError, failed, note, print_with_advice};
 use crate::cli::input::confirm;
+use crate::cli::leases::find_ended;
 use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_pair};
 use crate::cli::quoting::{SuggestedCommand, quote};
 pub(crate) use args::UndoArgs;
@@ -56,9 +57,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         return Err(no_change_error(revision, args));
     }
     let range = scan.range;
-    let ended_leases =
-        writes::find_ended_leases(client, &CallLimiter::default(), scan.leases()).await?;
-    let mut steps = scan.plan(&ended_leases, args.policy());
+    let mut steps = plan(client, args, scan).await?;
 
     // Without `--until`, the undo by default only puts back keys that existed at the revision to
     // return to. Keys that were created after it are meant to stay. So drop them from `steps`
@@ -122,6 +121,13 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     })?;
     check_skips(skipped.iter().chain(&steps), newer_key_count, args, range)?;
     printed
+}
+
+/// Looks up what has become of the leases that the keys had, and returns the steps of the undo.
+async fn plan(client: &Client, args: &UndoArgs, scan: UndoScan) -> Result<Vec<UndoStep>, CliError> {
+    let ended_leases = find_ended(client, scan.leases()).await?;
+    let new_ttls = key_ttls::prove(client, args, &scan, &ended_leases).await?;
+    Ok(scan.plan(&ended_leases, &new_ttls, args.policy()))
 }
 
 fn no_change_error(revision: u64, args: &UndoArgs) -> CliError {
@@ -201,6 +207,13 @@ fn summarize(steps: &[UndoStep], newer_key_count: usize, range: UndoRange) {
     if written_later > 0 {
         let remedy = if range.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
         note!("skipping {written_later} keys that were written later; {remedy} includes them");
+    }
+    let new_ttl_count =
+        steps.iter().filter(|step| step.action.is_write() && step.new_ttl.is_some()).count();
+    if new_ttl_count > 0 {
+        note!(
+            "{new_ttl_count} keys get a new lease, for the time that their TTL certainly has left"
+        );
     }
     if lease_ended > 0 {
         note!(

@@ -118,7 +118,9 @@ async fn scan_history(
             Some(previous) if previous.revision() <= range.base => {
                 scan.add_before(change_of(&previous))?
             }
-            None if change.version == 1 => _ = created.insert(change.key.clone()),
+            None if change.create_revision == change.mod_revision => {
+                _ = created.insert(change.key.clone())
+            }
             None if !created.contains(&change.key) => {
                 return Err(compacted_error(Some(change.revision())));
             }

@@ -13,7 +13,7 @@
 //! succeeds whenever its final state fits into the quota.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,12 +23,13 @@ use mokv_client::{
 };
 
 use crate::backup::undo::{UndoAction, UndoPolicy, UndoStep};
-use crate::cli::bulk::request_window::{BatchError, BatchedWrite, CallLimiter, write_all};
+use crate::cli::bulk::request_window::{BatchError, BatchedWrite, write_all};
 use crate::cli::bulk::txn_limits::{
     MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since,
 };
 use crate::cli::exit::{CliError, failed};
-use crate::cli::leases::seconds_left;
+use crate::cli::input::point_in_time::now_ms;
+use crate::cli::leases::find_ended;
 use crate::cli::output::key_progress_bar;
 use crate::server::MAX_TXN_BYTES;
 
@@ -95,14 +96,13 @@ pub(super) async fn write(
     };
 
     let bar = key_progress_bar(Some(steps.len() as u64));
-    let calls = CallLimiter::default();
     let mut pending =
         Vec::from_iter(steps.iter_mut().map(|step| PendingUndoStep { step, is_done: false }));
     let mut write_matching = async |is_wanted: fn(&UndoStep) -> bool| {
         let wanted =
             pending.iter_mut().filter(|candidate| !candidate.is_done && is_wanted(candidate.step));
         write_all(wanted, timeout, async |batch| {
-            write_batch(client, &calls, batch, progress, policy).await?;
+            write_batch(client, batch, progress, policy).await?;
             batch.iter_mut().for_each(|written_step| written_step.is_done = true);
             bar.inc(batch.len() as u64);
             Ok(())
@@ -170,9 +170,12 @@ async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option
 /// compares of existing keys come first, because a very large transaction includes only the first
 /// compares and relies on one range compare for the rest. That range compare detects a concurrent
 /// put, but not the delete of an existing key.
-fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
+fn guards_and_writes(steps: &mut [UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
+    let now_ms = now_ms();
+    steps.iter_mut().for_each(|step| step.skip_if_expired(now_ms));
+
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
-    let writes = steps.iter().copied().map(operation).collect();
+    let writes = steps.iter().map(|step| operation(step, now_ms)).collect();
     steps.sort_by_key(|step| step.expected_revision == 0);
     (steps.into_iter().map(guard).collect(), writes)
 }
@@ -224,16 +227,18 @@ async fn skip_changed(
 /// it without the lease.
 async fn write_batch(
     client: &Client,
-    calls: &CallLimiter,
     batch: &mut [&mut PendingUndoStep<'_>],
     progress: &UndoProgress,
     policy: UndoPolicy,
 ) -> Result<(), BatchError> {
     let mut steps = Vec::from_iter(batch.iter_mut().map(|pending| &mut *pending.step));
     let response = loop {
+        let now_ms = now_ms();
+        steps.iter_mut().for_each(|step| step.skip_if_expired(now_ms));
         steps.retain(|step| step.action.is_write());
-        let guarded =
-            steps.iter().map(|step| TxnRequest::new().when(guard(step)).then(operation(step)));
+        let guarded = steps
+            .iter()
+            .map(|step| TxnRequest::new().when(guard(step)).then(operation(step, now_ms)));
         match client.txn(guarded.fold(TxnRequest::new(), TxnRequest::then)).await {
             Err(error) if error.is_not_found() => {}
             response => break response?,
@@ -242,12 +247,8 @@ async fn write_batch(
         // A put with a lease that no longer exists fails the whole transaction. Find those leases,
         // and retry with their keys skipped or, with `--drop-ended-leases`, written without a
         // lease.
-        let ended_leases = find_ended_leases(
-            client,
-            calls,
-            steps.iter().filter_map(|step| step.lease()).collect(),
-        )
-        .await?;
+        let leases = steps.iter().filter_map(|step| step.lease()).collect();
+        let ended_leases = find_ended(client, leases).await?;
         if ended_leases.is_empty() {
             return Err(failed!("a lease was revoked and granted again").into());
         }
@@ -270,20 +271,15 @@ fn guard(step: &UndoStep) -> Compare {
     Compare::revision(&step.key).equals(step.expected_revision)
 }
 
-fn operation(step: &UndoStep) -> RequestOp {
-    match &step.before {
-        Some(prior) => PutRequest::new(&step.key, prior.value.clone()).lease(prior.lease).into(),
-        None => DeleteRangeRequest::new(&step.key).into(),
+/// Returns the put or the delete of a step. A new TTL must have time left at `now_ms`.
+fn operation(step: &UndoStep, now_ms: u64) -> RequestOp {
+    let Some(prior) = &step.before else { return DeleteRangeRequest::new(&step.key).into() };
+    let put = PutRequest::new(&step.key, prior.value.clone());
+    match step.new_ttl {
+        None => put.lease(prior.lease).into(),
+        Some(ttl) => put
+            .with_ttl(Duration::from_secs(ttl.ttl_s))
+            .with_remaining_ttl(Duration::from_secs(ttl.remaining_s(now_ms)))
+            .into(),
     }
-}
-
-/// Returns those of `leases` that have expired or were revoked.
-pub(super) async fn find_ended_leases(
-    client: &Client,
-    calls: &CallLimiter,
-    leases: BTreeSet<i64>,
-) -> Result<BTreeSet<i64>, Error> {
-    let check_lease =
-        async |id| seconds_left(client, id).await.map(|seconds| (seconds == 0).then_some(id));
-    Ok(calls.call_each(leases, check_lease).await?.into_iter().flatten().collect())
 }

@@ -23,10 +23,11 @@ use mokv_client::KeyValue;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::LeaseExpiry;
 use crate::cli::bulk::request_window::BatchedWrite;
 use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use crate::cli::input::values;
-use crate::cli::leases::{LeaseExpiry, hex_id};
+use crate::cli::leases::hex_id;
 use crate::cli::quoting::{display_name, quote};
 use crate::server::MAX_KEY_BYTES;
 use consul::ConsulParser;
@@ -63,8 +64,12 @@ pub(in crate::cli::commands) struct ExportLine<Revision, Value = String> {
     revision: Option<Revision>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
+    /// The seconds that the lease has left.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl: Option<u64>,
+    /// The TTL after a renewal, if the lease belongs to this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_ttl: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
@@ -124,6 +129,7 @@ impl ExportLine<i64> {
             revision: Some(pair.mod_revision),
             lease: (pair.lease != 0).then(|| hex_id(pair.lease)),
             ttl: expiry.map(|lease_expiry| lease_expiry.seconds),
+            key_ttl: expiry.and_then(|lease_expiry| lease_expiry.key_ttl_s),
         }
     }
 }
@@ -282,21 +288,33 @@ fn parse_line(line: &str) -> Result<Option<ImportEntry>, String> {
 
     let line: ExportLine<IgnoredAny> =
         serde_json::from_str(line).map_err(|error| explain_invalid_line(line, &error))?;
-    let expiry = match (line.lease, line.ttl) {
-        (None, None) => None,
-        (Some(id), Some(seconds @ ..=MAX_TTL_SECONDS)) => {
-            let invalid = |_| format!("the lease {} is not a hexadecimal id", quote(&id));
-            Some(LeaseExpiry { lease: values::lease_id(&id).map_err(invalid)?, seconds })
-        }
-        _ => {
-            return Err(format!(
-                "give both lease and a ttl of up to {MAX_TTL_SECONDS} seconds, or neither"
-            ));
-        }
-    };
+    let expiry = parse_expiry(&line)?;
     let entry =
         checked_entry(decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?)?;
     Ok(Some(ImportEntry { expiry, ..entry }))
+}
+
+/// Returns the expiry that the fields of a line describe, or `None` if the key has no lease.
+fn parse_expiry(line: &ExportLine<IgnoredAny>) -> Result<Option<LeaseExpiry>, String> {
+    let (id, seconds) = match (&line.lease, line.ttl) {
+        (None, None) if line.key_ttl.is_none() => return Ok(None),
+        (Some(id), Some(seconds @ ..=MAX_TTL_SECONDS)) => (id, seconds),
+        _ => {
+            return Err(format!(
+                "give both lease and a ttl of up to {MAX_TTL_SECONDS} seconds, or neither and no key_ttl"
+            ));
+        }
+    };
+    let invalid = |_| format!("the lease {} is not a hexadecimal id", quote(id));
+    let lease = values::lease_id(id).map_err(invalid)?;
+
+    match line.key_ttl {
+        _ if seconds == 0 => Ok(Some(LeaseExpiry::ended(lease))),
+        Some(ttl_s) if !(seconds..=MAX_TTL_SECONDS).contains(&ttl_s) => {
+            Err(format!("the key_ttl is {ttl_s}; give {seconds} to {MAX_TTL_SECONDS} seconds"))
+        }
+        key_ttl_s => Ok(Some(LeaseExpiry { lease, seconds, key_ttl_s })),
+    }
 }
 
 /// Returns the error message for a line that failed to parse. A line with the fields of etcd or

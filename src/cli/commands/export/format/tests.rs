@@ -26,7 +26,12 @@ fn only_the_line_of_a_leased_key_has_its_expiry() {
     let start = r#"{"key":"k","value":"v","encoding":"utf8","revision":7"#;
     for (expiry, end) in [
         (None, "}"),
-        (Some(LeaseExpiry { lease: -2, seconds: 9 }), r#","lease":"fffffffffffffffe","ttl":9}"#),
+        (Some(LeaseExpiry::live(-2, 60, 9, false)), r#","lease":"fffffffffffffffe","ttl":9}"#),
+        (Some(LeaseExpiry::ended(-2)), r#","lease":"fffffffffffffffe","ttl":0}"#),
+        (
+            Some(LeaseExpiry::live(-2, 60, 0, true)),
+            r#","lease":"fffffffffffffffe","ttl":1,"key_ttl":60}"#,
+        ),
     ] {
         let pair = KeyValue { lease: expiry.map_or(0, |it| it.lease), ..pair.clone() };
         let text = serde_json::to_string(&ExportLine::new(&pair, expiry)).unwrap();
@@ -58,6 +63,11 @@ fn an_error_names_the_line_and_the_cause() {
         (r#"{"key":"","value":"v"}"#, "the key has 0 bytes"),
         (r#"{"key":"k","value":"v","lease":"1f"}"#, "give both lease and a ttl"),
         (r#"{"key":"k","value":"v","lease":"1f","ttl":9000000001}"#, "give both lease and a ttl"),
+        (r#"{"key":"k","value":"v","key_ttl":60}"#, "give both lease and a ttl"),
+        (
+            r#"{"key":"k","value":"v","lease":"1f","ttl":9,"key_ttl":8}"#,
+            "the key_ttl is 8; give 9 to",
+        ),
         (r#"{"key":"k","value":"v","lease":"x","ttl":1}"#, "not a hexadecimal id"),
         (&format!(r#"{{"{}":1}}"#, "x".repeat(9999)), "bytes ...]"),
         ("[server]", "not a JSON object"),

@@ -41,7 +41,8 @@ Reads the lines of `mokv export` or `mokv list -o json`; only key and value are 
 empty lines and # comments. Overwrites existing keys by default. Written keys get new revisions.
 
 Each exported lease becomes a new one with the time that it had left, so locks and registrations still \
-expire. A line with a lease overwrites nothing, because the key may have a new holder. It is also skipped \
+expire. A key with a TTL of its own gets that TTL again, with the time that it had left; on etcd, or until an \
+upgrade is finalized, it gets such a lease instead. A line with a lease overwrites nothing, because the key may have a new holder. It is also skipped \
 if its lease has ended, or if the user may not read the key.
 
 A key that has the value already is not written, so it keeps its lease and causes no event. That needs the \
@@ -74,6 +75,10 @@ pub(crate) struct ImportArgs {
     #[command(flatten)]
     client: ClientArgs,
 }
+
+const NO_KEY_TTLS_WARNING: &str = "\
+the cluster is etcd, or its upgrade is not finalized, so each key with a TTL gets an ordinary lease; \
+a renewal gives it only the time that it has left now";
 
 /// The number of batches that the reader thread may parse ahead of the writes.
 const READ_AHEAD_BATCHES: usize = 2;
@@ -340,20 +345,27 @@ impl KeyImporter<'_> {
         stopwatch: &mut BatchStopwatch,
     ) -> Result<(), Error> {
         loop {
+            let may_put_ttls = self.leases.may_put_ttls();
             self.leases.grant(client, batch.values().copied()).await?;
             stopwatch.lap();
 
             let len_before = batch.len();
-            batch.retain(|_, entry| self.leases.lease_for(entry).is_some());
+            batch.retain(|_, entry| !self.leases.has_ended(entry));
             counts.expired += (len_before - batch.len()) as u64;
             if batch.is_empty() {
                 return Ok(());
             }
 
-            let puts = batch.values().filter_map(|entry| {
-                Some(put_op(entry, self.leases.lease_for(entry)?, self.args.if_absent))
-            });
+            let puts = batch
+                .values()
+                .map(|entry| put_op(entry, self.leases.put(entry), self.args.if_absent));
             match client.txn(TxnRequest { success: puts.collect(), ..TxnRequest::new() }).await {
+                Err(error) if may_put_ttls && error.is_unsupported() => {
+                    if self.leases.may_put_ttls() {
+                        self.warn(NO_KEY_TTLS_WARNING);
+                    }
+                    self.leases.stop_putting_ttls();
+                }
                 // A lease that was granted for an earlier batch may have expired since. Find it,
                 // and retry without its entries.
                 Err(error) if error.is_not_found() => {
@@ -409,10 +421,9 @@ fn may_overwrite(entry: &ImportEntry, if_absent: bool) -> bool {
     !if_absent && entry.expiry.is_none()
 }
 
-/// Returns the operation that writes `entry`. If the entry may not overwrite, the put is guarded by
-/// a compare, because another client can create the key after the import has checked it.
-fn put_op(entry: &ImportEntry, lease: i64, if_absent: bool) -> RequestOp {
-    let put = PutRequest::new(&entry.key, entry.value.clone()).lease(lease);
+/// Returns the operation that makes the `put` of `entry`. If the entry may not overwrite, it is
+/// guarded by a compare, because another client can create the key after the import has checked it.
+fn put_op(entry: &ImportEntry, put: PutRequest, if_absent: bool) -> RequestOp {
     if may_overwrite(entry, if_absent) {
         return put.into();
     }
@@ -425,7 +436,8 @@ async fn check_size(client: &Client, entry: ImportEntry, if_absent: bool) -> Res
     if entry.bytes() <= MAX_BATCH_BYTES {
         return Ok(());
     }
-    let failure = vec![put_op(&entry, 0, if_absent)];
+    let put = PutRequest::new(&entry.key, entry.value.clone());
+    let failure = vec![put_op(&entry, put, if_absent)];
     let result = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
     // An entry with a lease is written only if its key is absent, and that compare needs read
     // permission. If the user lacks it, the import will skip the entry anyway, so this size check
