@@ -38,6 +38,7 @@
 //! | `backup_files`   | no save or export destroys a file with more data; `--keep`            |
 //! | `import_formats` | `mokv import` reads etcdctl and Consul, and its advice works          |
 //! | `undo`           | writes are undone from the history, a backup or an archive            |
+//! | `key_ttls`       | keys keep their TTL in backups, archives and exports, and in an undo  |
 //! | `bulk`           | batches in flight keep a key's order; undo and push in full quotas    |
 //! | `mirror`         | `mokv mirror` survives faults, and keeps other clients' writes        |
 //! | `archive`        | any point in an archive is restored, also after faults and corruption |
@@ -114,6 +115,7 @@ mod http2;
 mod import;
 mod import_formats;
 mod joins;
+mod key_ttls;
 mod logs;
 mod lost_majority;
 mod machine;
