@@ -62,7 +62,7 @@ async function readHistory(key, newest, last, signal) {
   for (;;) {
     const kv = history.at(-1)?.kv;
     const at = kv ? String(int(kv.mod_revision) - 1n) : String(last);
-    const isFirst = !kv || kv.version === "1";
+    const isFirst = !kv || kv.create_revision === kv.mod_revision;
     if (isFirst) deletes ??= isStale() ? [] : await deletesOf(key, int(at), signal);
     const deletedAt = isFirst && deletes?.pop();
     if (isFirst && !deletedAt) return { history, end: "created" };
@@ -92,7 +92,7 @@ function historyPart({ history, end, shown, compared, newestAt }) {
   /** @type {(kv: KeyValue, at: string) => Element[]} */
   const cells = (kv, at) => [
     rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${revisionText(kv.mod_revision)}`),
-    numberCell(kv.version === "1" ? "created" : `version ${count(kv.version)}`, "muted"),
+    numberCell(kv.create_revision === kv.mod_revision ? "created" : `version ${count(kv.version)}`, "muted"),
     numberCell(kv.mod_revision !== shown?.mod_revision && compare(kv, at), "medium"),
   ];
   /** @param {KeyValue} kv */

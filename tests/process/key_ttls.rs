@@ -189,11 +189,11 @@ async fn after_a_compaction_an_undo_gives_only_the_time_that_an_archive_proves()
     let client = cluster.client();
     client.txn(TxnRequest::new().then(session("s/in-base", 600))).await?;
     let _archiver = start_archiver(&cluster).await?;
-    for key in ["s/in-log", "s/revoked"] {
+    for key in ["s/in-log", "s/single"] {
         client.txn(TxnRequest::new().then(session(key, 600))).await?;
     }
     let base = client.txn(TxnRequest::new().then(session("s/short", 2))).await?.revision();
-    client.revoke(leases_of(&client, "s/revoked").await?[0]).await?;
+    client.delete("s/single").await?;
     client.delete_prefix("s/").await?;
     run(&cluster, "snapshot save b.mokv").await.ok();
     client.compact(until_archived(&cluster).await?).await?;
@@ -203,12 +203,12 @@ async fn after_a_compaction_an_undo_gives_only_the_time_that_an_archive_proves()
     run(&cluster, &format!("{undo} b.mokv")).await.says(1, "4 keys were skipped");
 
     let ran = run(&cluster, &format!("{undo} archive")).await;
-    ran.says(1, "2 keys get a new lease");
+    ran.says(1, "3 keys get a new lease");
     assert_eq!(
         ran.stdout,
-        "create\ts/in-base\tv\ncreate\ts/in-log\tv\nskip\ts/revoked\tlease ended\nskip\ts/short\tlease ended\n"
+        "create\ts/in-base\tv\ncreate\ts/in-log\tv\nskip\ts/short\tlease ended\ncreate\ts/single\tv\n"
     );
-    assert_eq!(count_sessions(&client, "s/", SHORTENED).await?, 2);
+    assert_eq!(count_sessions(&client, "s/", SHORTENED).await?, 3);
     run(&cluster, &format!("{undo} archive")).await.says(1, "nothing was written");
     Ok(())
 }

@@ -1,17 +1,14 @@
 //! Proves from an archive how long deleted keys with a TTL would still have lived, so that
 //! `mokv undo` can give them that time after a compaction has dropped their leases.
 //!
-//! An expired or revoked key must never return. So the proof needs two facts about the key's lease:
+//! An expired key must never return, so the proof is the earliest time at which the key's lease
+//! ends. If that time has not come, the key was deleted by a client, or by a revoke, which an
+//! archive cannot tell from a delete.
 //!
-//! - **The earliest time at which it ends.** The TTL and the time of a put do not give that,
-//!   because a put may keep its lease without renewing it, or may shorten it with `remaining_ttl`.
-//!   The log has the time that the archiver found after each put, and a base backup has the time
-//!   that each lease had left. A renewal is in neither, but only makes the lease end later.
-//! - **That it lost its key without ending.** A lease that ends deletes its key in a revision of
-//!   its own. A client's delete of one key looks the same, so such a revision proves nothing. A
-//!   revision with a put or with several events is no end of a key lease.
-//!
-//! A revoke after the lease has lost its key changes no key, so an archive cannot show it.
+//! The TTL and the time of a put do not give that time, because a put may keep its lease without
+//! renewing it, or may shorten it with `remaining_ttl`. The log has the time that the archiver found
+//! after each put, and a base backup has the time that each lease had left. A renewal is in neither,
+//! but only makes the lease end later.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +37,7 @@ struct KeyTtlProof<'a> {
 
 #[derive(Clone, Copy, Default)]
 struct LeaseEvidence {
-    /// `None` if the end of the lease is unknown, or if the lease may have ended.
+    /// `None` if the end of the lease is unknown.
     ttl: Option<ProvenTtl>,
     has_lost_key: bool,
 }
@@ -96,15 +93,11 @@ impl<'a> KeyTtlProof<'a> {
 
     fn add_changes(&mut self, slice: &SegmentSlice) {
         for change in &slice.changes {
-            let is_single = change.events().nth(1).is_none();
             for event in change.events() {
                 if let Some(id) = self.keys.get(&event.key)
                     && let Some(evidence) = self.leases.get_mut(id)
                 {
                     evidence.has_lost_key = true;
-                    if is_single && event.version == 0 {
-                        evidence.ttl = None;
-                    }
                 }
 
                 // A put with the lease gives it a key, and may have changed its remaining time.
@@ -166,10 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_proven_only_if_its_lease_has_lost_its_key_and_cannot_have_ended() {
+    fn a_ttl_is_proven_only_if_its_lease_has_lost_its_key_and_has_a_known_end() {
         let orphaned = LeaseKind::Orphaned { revision: Revision(3), key_hash: 0 };
         for (in_base, log, expected) in [
             (None, "k! -j+-k", Some(LOGGED_END_MS)),
+            (None, "k! -k", Some(LOGGED_END_MS)),
             (None, "k! k", Some(LOGGED_END_MS)),
             (None, "-k k! -j+-k -j", Some(LOGGED_END_MS)),
             (Some(LeaseKind::Key), "-j+-k", Some(BASE_END_MS)),
@@ -177,10 +171,6 @@ mod tests {
             // The key was not deleted in the archive.
             (None, "k!", None),
             (Some(orphaned), "k!", None),
-            // The lease may have expired or may have been revoked.
-            (None, "k! -k", None),
-            (None, "k! -k k -j+-k", None),
-            (None, "k! -j+-k k! -k", None),
             // The end of the lease is unknown.
             (None, "-j+-k", None),
             (Some(LeaseKind::Key), "k? -j+-k", None),
