@@ -102,7 +102,11 @@ impl Client {
             });
             let result = match failure {
                 Some(failure) => Err(failure),
-                None => self.attempt_with_login(&addr, AddressSource::Pool, limits, &send).await?,
+                // An invalid address is a failure too, so that it hides no earlier unknown outcome.
+                None => self
+                    .attempt_with_login(&addr, AddressSource::Pool, limits, &send)
+                    .await
+                    .unwrap_or_else(|error| Err(AttemptFailure::invalid_address(&error))),
             };
             let failure = match result {
                 Ok(response) => return Ok(response),

@@ -1,7 +1,9 @@
-//! Builds the requests of etcd's API, and reads its responses.
+//! Builds the requests of etcd's API and of mökv's extensions to it, and reads their responses.
 //!
 //! The builders are methods of the generated protobuf messages, so a program can combine them with
 //! direct access to the fields.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -17,11 +19,17 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
+use crate::proto::v1::{AddRequest, RenewRequest, RenewResponse};
 
 /// Converts to the `i64` of etcd's messages, and saturates. A cast could wrap to a negative number,
 /// which etcd reads as "no revision" or "no limit".
 pub(crate) fn saturating_i64(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
+}
+
+/// Converts a time to live to the seconds of a message, and rounds up.
+pub(crate) fn whole_seconds(time: Duration) -> i64 {
+    saturating_i64(time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0)))
 }
 
 impl RangeRequest {
@@ -94,6 +102,64 @@ impl PutRequest {
     #[must_use]
     pub fn with_previous(self) -> PutRequest {
         PutRequest { prev_kv: true, ..self }
+    }
+
+    /// Removes the key after `ttl`, unless it is put again or renewed. `ttl` is rounded up to whole
+    /// seconds, and must not be zero. The key gets a lease of its own, so the put must name none.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> PutRequest {
+        PutRequest { ttl: Some(whole_seconds(ttl)), ..self }
+    }
+
+    /// Lets the key expire after `remaining` if it is not renewed, so that a copy expires with its
+    /// original. A renewal restores the whole [TTL](PutRequest::with_ttl). `remaining` is rounded
+    /// up to whole seconds, and must be neither zero nor longer than that TTL.
+    #[must_use]
+    pub fn with_remaining_ttl(self, remaining: Duration) -> PutRequest {
+        PutRequest { remaining_ttl: Some(whole_seconds(remaining)), ..self }
+    }
+
+    /// Sets the key's version, from 1 to 2^62, instead of incrementing it.
+    #[must_use]
+    pub fn with_version(self, version: u64) -> PutRequest {
+        PutRequest { version: Some(saturating_i64(version)), ..self }
+    }
+
+    /// Returns whether the put has an option that etcd's API lacks.
+    pub(crate) fn has_extensions(&self) -> bool {
+        self.ttl.is_some() || self.remaining_ttl.is_some() || self.version.is_some()
+    }
+}
+
+impl AddRequest {
+    /// Returns an operation that adds `amount` to the [number](crate::parse_number) in a key. A
+    /// missing key counts as 0. Any other value, or an overflow, fails the whole transaction.
+    ///
+    /// ```
+    /// use mokv_client::{AddRequest, Compare, TxnRequest};
+    ///
+    /// let transfer = TxnRequest::new()
+    ///     .when(Compare::number("accounts/ann").greater_than(29))
+    ///     .then(AddRequest::new("accounts/ann", -30))
+    ///     .then(AddRequest::new("accounts/bob", 30));
+    /// ```
+    pub fn new(key: impl AsRef<[u8]>, amount: i64) -> AddRequest {
+        AddRequest { key: Bytes::copy_from_slice(key.as_ref()), amount, ttl: None }
+    }
+
+    /// Gives the key a [TTL](PutRequest::with_ttl) if the add creates it. An existing key keeps its
+    /// lease and its remaining time.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> AddRequest {
+        AddRequest { ttl: Some(whole_seconds(ttl)), ..self }
+    }
+}
+
+impl RenewRequest {
+    /// Returns an operation that restarts the time to live of a key's lease. If the key is missing
+    /// or has no lease, the [result](TxnResponse::renewals) says so, and the transaction continues.
+    pub fn new(key: impl AsRef<[u8]>) -> RenewRequest {
+        RenewRequest { key: Bytes::copy_from_slice(key.as_ref()) }
     }
 }
 
@@ -171,7 +237,7 @@ impl TxnRequest {
         self
     }
 
-    /// Adds a put, delete, read or transaction that runs if all comparisons are true.
+    /// Adds a put, add, renewal, delete, read or transaction that runs if all comparisons are true.
     #[must_use]
     pub fn then(mut self, operation: impl Into<RequestOp>) -> TxnRequest {
         self.success.push(operation.into());
@@ -185,15 +251,50 @@ impl TxnRequest {
         self
     }
 
-    /// Returns whether any branch, nested or not, has a range delete with an empty start key. An
-    /// empty prefix produces such a delete.
+    /// Returns whether the transaction has a range delete with an empty start key. An empty prefix
+    /// produces such a delete.
     pub(crate) fn deletes_empty_prefix(&self) -> bool {
-        self.success.iter().chain(&self.failure).any(|operation| match &operation.request {
-            Some(Request::RequestDeleteRange(delete)) => {
+        self.has_operation(|operation| match operation {
+            Request::RequestDeleteRange(delete) => {
                 delete.key.is_empty() && !delete.range_end.is_empty()
             }
-            Some(Request::RequestTxn(inner)) => inner.deletes_empty_prefix(),
             _ => false,
+        })
+    }
+
+    /// Returns whether the transaction uses anything that etcd's API lacks.
+    pub(crate) fn has_extensions(&self) -> bool {
+        self.compares_numbers()
+            || self.has_operation(|operation| match operation {
+                Request::RequestAdd(_) | Request::RequestRenew(_) => true,
+                Request::RequestPut(put) => put.has_extensions(),
+                Request::RequestTxn(inner) => inner.compares_numbers(),
+                Request::RequestRange(_) | Request::RequestDeleteRange(_) => false,
+            })
+    }
+
+    /// Returns whether the transaction has a renewal, and changes no key.
+    pub(crate) fn only_renews(&self) -> bool {
+        let changes_keys = |operation: &Request| match operation {
+            Request::RequestPut(_) | Request::RequestAdd(_) | Request::RequestDeleteRange(_) => {
+                true
+            }
+            Request::RequestRange(_) | Request::RequestRenew(_) | Request::RequestTxn(_) => false,
+        };
+        self.has_operation(|operation| matches!(operation, Request::RequestRenew(_)))
+            && !self.has_operation(changes_keys)
+    }
+
+    fn compares_numbers(&self) -> bool {
+        self.compare.iter().any(|it| matches!(it.target_union, Some(TargetUnion::Number(_))))
+    }
+
+    /// Returns whether `is_match` holds for an operation of any branch, nested or not.
+    fn has_operation(&self, is_match: fn(&Request) -> bool) -> bool {
+        let operations = self.success.iter().chain(&self.failure);
+        operations.filter_map(|operation| operation.request.as_ref()).any(|operation| {
+            is_match(operation)
+                || matches!(operation, Request::RequestTxn(inner) if inner.has_operation(is_match))
         })
     }
 }
@@ -211,13 +312,15 @@ macro_rules! operations {
 operations!(
     RequestRange(RangeRequest),
     RequestPut(PutRequest),
+    RequestAdd(AddRequest),
+    RequestRenew(RenewRequest),
     RequestDeleteRange(DeleteRangeRequest),
     RequestTxn(TxnRequest)
 );
 
 /// The left side of a [`Compare`]. For a range, the comparison must hold for every key. For a
-/// missing key, the revisions, the version and the lease are 0, and every comparison of the value
-/// is false.
+/// missing key, the revisions, the version, the lease and the number are 0, and every comparison of
+/// the value is false.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Operand<T> {
@@ -231,6 +334,12 @@ impl Compare {
     pub fn value<V: Into<Bytes>>(keys: impl Into<Keys>) -> Operand<V> {
         let encode = |value: V| TargetUnion::Value(value.into());
         Operand { keys: keys.into(), target: CompareTarget::Value, encode }
+    }
+
+    /// Compares the value as a [number](crate::parse_number). Any other value fails the whole
+    /// transaction.
+    pub fn number(keys: impl Into<Keys>) -> Operand<i64> {
+        Operand { keys: keys.into(), target: CompareTarget::Value, encode: TargetUnion::Number }
     }
 
     /// Compares the revision of the last write.
@@ -323,6 +432,23 @@ impl TxnResponse {
         })
     }
 
+    /// Returns the new value of each key that the transaction has added to, in the order of its
+    /// operations.
+    pub fn sums(&self) -> impl Iterator<Item = i64> {
+        self.results().filter_map(|result| match result {
+            Response::ResponseAdd(add) => Some(add.sum),
+            _ => None,
+        })
+    }
+
+    /// Returns the results of the transaction's renewals, in the order of its operations.
+    pub fn renewals(&self) -> impl Iterator<Item = &RenewResponse> {
+        self.results().filter_map(|result| match result {
+            Response::ResponseRenew(renewal) => Some(renewal),
+            _ => None,
+        })
+    }
+
     /// Returns the number of keys that the transaction has removed.
     #[must_use]
     pub fn deleted(&self) -> u64 {
@@ -392,5 +518,63 @@ impl Event {
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.kv.as_ref().map_or(0, KeyValue::revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns transactions that have `operation` in each branch, and in a nested transaction.
+    fn placements(operation: impl Into<RequestOp>) -> [TxnRequest; 3] {
+        let operation = operation.into();
+        let otherwise = TxnRequest::new().otherwise(operation.clone());
+        let nested = TxnRequest::new().then(TxnRequest::new().then(otherwise.clone()));
+        [TxnRequest::new().then(operation), otherwise, nested]
+    }
+
+    #[test]
+    fn each_extension_is_found_at_any_depth() {
+        let put = || PutRequest::new("k", "v");
+        let numeric = TxnRequest::new().when(Compare::number("k").equals(0));
+        assert!(numeric.has_extensions());
+        for extended in [
+            placements(put().with_ttl(Duration::ZERO)),
+            placements(put().with_remaining_ttl(SECOND)),
+            placements(put().with_version(0)),
+            placements(AddRequest::new("k", 0)),
+            placements(RenewRequest::new("k")),
+            placements(numeric),
+        ] {
+            assert!(extended.iter().all(TxnRequest::has_extensions), "{extended:?}");
+        }
+
+        let plain = TxnRequest::new()
+            .when(Compare::value("k").equals("1"))
+            .then(put().lease(7).with_previous())
+            .then(DeleteRangeRequest::new("other"))
+            .otherwise(RangeRequest::new("k"));
+        assert!(!placements(plain).iter().any(TxnRequest::has_extensions));
+    }
+
+    #[test]
+    fn a_renewal_is_safe_to_repeat_unless_its_transaction_writes() {
+        let read = placements(RangeRequest::new("k"));
+        assert!(!read.iter().any(TxnRequest::only_renews));
+
+        let renews = |txn: TxnRequest| txn.then(RenewRequest::new("k")).only_renews();
+        assert_eq!(read.map(renews), [true; 3]);
+        assert_eq!(placements(PutRequest::new("k", "v")).map(renews), [false; 3]);
+        assert_eq!(placements(AddRequest::new("k", 1)).map(renews), [false; 3]);
+        assert_eq!(placements(DeleteRangeRequest::new("k")).map(renews), [false; 3]);
+    }
+
+    #[test]
+    fn a_time_to_live_is_rounded_up_and_never_wraps() {
+        let tiny = Duration::from_nanos(1);
+        let times = [Duration::ZERO, tiny, SECOND, SECOND + tiny, Duration::MAX];
+        assert_eq!(times.map(whole_seconds), [0, 1, 1, 2, i64::MAX]);
     }
 }

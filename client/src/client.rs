@@ -18,6 +18,7 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, T
 use crate::proto::health::HealthCheckRequest;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
+use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
     BrowseRequest, BrowseResponse, FinishUpgradeRequest, LeaveRequest, MemberProgress,
@@ -58,6 +59,12 @@ pub struct Value {
     pub value: Bytes,
     /// The revision of the write that set the value.
     pub revision: u64,
+}
+
+impl From<KeyValue> for Value {
+    fn from(pair: KeyValue) -> Value {
+        Value { revision: pair.revision(), value: pair.value }
+    }
 }
 
 impl Client {
@@ -480,8 +487,7 @@ impl Client {
         }
 
         let range = RangeRequest { serializable: request.stale, ..RangeRequest::new(request.key) };
-        let pair = Box::pin(self.range(range)).await?.kvs.pop().ok_or(Error::NotFound)?;
-        Ok(Value { revision: pair.revision(), value: pair.value })
+        Box::pin(self.range(range)).await?.kvs.pop().map(Value::from).ok_or(Error::NotFound)
     }
 }
 
@@ -496,7 +502,6 @@ mod tests {
     use super::*;
     use crate::fake::{self, FakeMember, ScriptedReply};
     use crate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader, TxnResponse};
-    use crate::proto::mvccpb::KeyValue;
 
     fn options() -> Options {
         Options { timeout: Duration::from_secs(10), ..Options::default() }

@@ -6,6 +6,7 @@ use crate::builders::saturating_i64;
 use crate::client::Client;
 use crate::failure::{CallKind, Error, MissingResource};
 use crate::keys::Keys;
+use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
@@ -22,28 +23,46 @@ impl Client {
         self.send(CallKind::Read, &request).await
     }
 
-    /// Writes one key. Unlike [`Client::set`], it accepts any bytes as the key, and etcd's put
-    /// options. [`PutRequest::new`] builds the request.
+    /// Writes one key. Unlike [`Client::set`], it accepts any bytes as the key, and options such as
+    /// a lease or a TTL. [`PutRequest::new`] builds the request.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
     /// not.
     pub async fn send_put(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        let response = self.send(CallKind::Write, &request).await;
-        response.map_err(self.map_not_found(MissingResource::Lease(request.lease)))
+        let lease = request.lease;
+        let response = match request.has_extensions() {
+            true => Box::pin(self.put_in_txn(request)).await,
+            false => self.send(CallKind::Write, &request).await,
+        };
+        response.map_err(self.map_not_found(MissingResource::Lease(lease)))
+    }
+
+    /// Sends a put with an extension, which only a transaction can carry.
+    async fn put_in_txn(&self, request: PutRequest) -> Result<PutResponse, Error> {
+        let mut txn = self.txn_with_kind(CallKind::Write, TxnRequest::new().then(request)).await?;
+        match txn.responses.pop().and_then(|result| result.response) {
+            Some(Response::ResponsePut(put)) => Ok(PutResponse { header: txn.header, ..put }),
+            _ => Err(Error::incomplete_response(CallKind::Write)),
+        }
     }
 
     /// Executes a transaction: its `then` operations if all comparisons are true, or else its
     /// `otherwise` operations. [`TxnRequest::new`] builds the request.
     ///
+    /// A transaction that renews keys and otherwise only reads is safe to repeat, so the client
+    /// retries it as it does a read.
+    ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
+    /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means that it
+    /// wrote nothing. [`Error::is_unsupported`] when the cluster lacks one of its operations.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         if request.deletes_empty_prefix() {
             let message = "the prefix of a delete is empty; to delete all keys, use Client::delete_all or Keys::all";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        self.txn_with_kind(CallKind::Write, request)
+        let kind = if request.only_renews() { CallKind::IdempotentWrite } else { CallKind::Write };
+        self.txn_with_kind(kind, request)
             .await
             .map_err(self.map_not_found(MissingResource::LeaseOfPut))
     }

@@ -18,6 +18,7 @@
 //! ```
 //!
 //! A read is retried if the failure is retriable, a write only if its outcome is also "not done".
+//! [`CallKind`] has the writes that may be retried after an unknown outcome.
 
 use std::error::Error as StdError;
 use std::mem::discriminant;
@@ -119,7 +120,7 @@ impl Error {
     /// needs an administrator's client certificate. No role can grant that permission.
     #[must_use]
     pub fn is_not_admin(&self) -> bool {
-        matches!(self, Error::Other { message, .. } if ErrorReason::from_message(message) == Some(ErrorReason::NotAdmin))
+        self.has_reason(ErrorReason::NotAdmin)
     }
 
     /// Returns whether the server does not implement the call. For example, etcd implements none of
@@ -129,11 +130,33 @@ impl Error {
         matches!(self, Error::Other { code, .. } if code == "UNIMPLEMENTED")
     }
 
+    /// Returns whether the cluster lacks an operation, such as an add or a put with a TTL. It then
+    /// runs etcd or mökv 0.12.0, or its upgrade is not finalized. The message has the remedy.
+    /// Nothing was changed.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        self.has_reason(ErrorReason::Unsupported)
+    }
+
+    /// Returns whether an add or a numeric comparison found a value that is not a
+    /// [number](crate::parse_number). The message names the key. Nothing was changed.
+    #[must_use]
+    pub fn is_not_a_number(&self) -> bool {
+        self.has_reason(ErrorReason::NotANumber)
+    }
+
+    /// Returns whether the sum of an add would not fit into an `i64`. The message names the key.
+    /// Nothing was changed.
+    #[must_use]
+    pub fn is_overflow(&self) -> bool {
+        self.has_reason(ErrorReason::NumberOverflow)
+    }
+
     /// Returns whether a put would have exceeded the quota of a prefix. The message names the
     /// prefix. Nothing was changed, and a retry helps only after keys with that prefix are deleted.
     #[must_use]
     pub fn is_prefix_quota_exceeded(&self) -> bool {
-        matches!(self, Error::Other { message, .. } if ErrorReason::from_message(message) == Some(ErrorReason::PrefixQuota))
+        self.has_reason(ErrorReason::PrefixQuota)
     }
 
     /// Returns whether a key, lease, lock or member is missing. Nothing was changed.
@@ -145,7 +168,7 @@ impl Error {
     /// Returns whether the call named a revision that was compacted.
     #[must_use]
     pub fn is_compacted(&self) -> bool {
-        matches!(self, Error::Invalid { message } if ErrorReason::from_message(message) == Some(ErrorReason::Compacted))
+        self.has_reason(ErrorReason::Compacted)
     }
 
     /// Returns whether this is an [`Error::GoneBack`].
@@ -158,7 +181,7 @@ impl Error {
     /// member id.
     #[must_use]
     pub fn is_url_taken(&self) -> bool {
-        matches!(self, Error::Invalid { message } if ErrorReason::from_message(message) == Some(ErrorReason::UrlExists))
+        self.has_reason(ErrorReason::UrlExists)
     }
 
     /// Returns whether two errors need the same remedy. For example, an outage, a failed TLS
@@ -184,6 +207,23 @@ impl Error {
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Unavailable { .. } | Error::DeadlineExceeded { .. })
     }
+
+    /// Returns whether a server has rejected the call for `reason`.
+    pub(crate) fn has_reason(&self, reason: ErrorReason) -> bool {
+        let (Error::Invalid { message } | Error::Other { message, .. }) = self else {
+            return false;
+        };
+        ErrorReason::from_message(message) == Some(reason)
+    }
+
+    /// Returns the error for a response that lacks a result, which no correct server sends.
+    pub(crate) fn incomplete_response(kind: CallKind) -> Error {
+        let message = "the server's response is incomplete".to_owned();
+        match kind {
+            CallKind::Read => Error::Other { code: "INTERNAL".to_owned(), message },
+            _ => Error::OutcomeUnknown { message },
+        }
+    }
 }
 
 /// A lease, lock or member that a call has named, but that does not exist.
@@ -207,6 +247,9 @@ pub(crate) enum CallKind {
     Write,
     /// A write that is harmless if it is applied twice. It is retried like a read.
     IdempotentWrite,
+    /// A write with a receipt, which lets only one of its attempts take effect. It is retried after
+    /// any unknown outcome, and that outcome stays unknown until an attempt succeeds.
+    DeduplicatedWrite,
 }
 
 /// The effect of a failed attempt: it has changed no data, or it may have.
@@ -263,7 +306,9 @@ impl AttemptFailure {
         // has none.
         let is_transport_error = status.source().is_some();
         let details = StatusDetails::decode(status.details());
-        let reason = ErrorReason::find(&details.reason, status.message());
+        // An automatic upgrade has the same reason as an unfinished one, but a retry outlasts it.
+        let reason = ErrorReason::find(&details.reason, status.message())
+            .filter(|reason| *reason != ErrorReason::Unsupported || !details.has_retry_info);
 
         let code = reason.and_then(ErrorReason::code).unwrap_or(status.code());
         let is_learner = reason == Some(ErrorReason::Learner);
@@ -287,6 +332,9 @@ impl AttemptFailure {
         } else if let Some(message) = reason.and_then(|known_reason| known_reason.to_message(addr))
         {
             match &details.detail {
+                _ if reason.is_some_and(ErrorReason::needs_server_text) => {
+                    format!("{message}: {}", status.message())
+                }
                 Some(detail) => format!("{message}: {detail}"),
                 None => message,
             }
@@ -407,6 +455,9 @@ impl AttemptFailure {
         match kind {
             CallKind::Read | CallKind::IdempotentWrite => self.is_transient,
             CallKind::Write => self.is_transient && self.outcome == AttemptOutcome::NotDone,
+            CallKind::DeduplicatedWrite => {
+                self.is_transient || self.outcome == AttemptOutcome::Unknown
+            }
         }
     }
 
@@ -419,11 +470,15 @@ impl AttemptFailure {
             None => self.message,
         };
 
-        // An idempotent write is retried after an unknown outcome, so an earlier attempt may have
-        // taken effect even if the last one did not.
-        let was_repeated =
-            kind == CallKind::IdempotentWrite && self.follows_unknown && self.is_transient;
-        if kind != CallKind::Read && self.outcome == AttemptOutcome::Unknown || was_repeated {
+        // Some writes are retried after an unknown outcome, so an earlier attempt may have taken
+        // effect even if the last one did not.
+        let is_unknown = self.outcome == AttemptOutcome::Unknown;
+        let may_have_happened = match kind {
+            CallKind::Read => false,
+            CallKind::IdempotentWrite => is_unknown || self.follows_unknown && self.is_transient,
+            CallKind::Write | CallKind::DeduplicatedWrite => is_unknown || self.follows_unknown,
+        };
+        if may_have_happened {
             return Error::OutcomeUnknown { message };
         }
 
@@ -524,7 +579,7 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::fake::status;
+    use crate::fake::{detailed, status};
 
     #[test]
     fn only_a_write_that_certainly_did_nothing_may_be_sent_again() {
@@ -617,6 +672,22 @@ mod tests {
             error(Some(AttemptFailure::timed_out("b:1"))),
             Error::OutcomeUnknown { .. }
         );
+    }
+
+    #[test]
+    fn an_automatic_upgrade_is_an_outage_and_not_a_missing_operation() {
+        use prost::Message;
+
+        use crate::proto::rpc;
+
+        let pending = detailed(Code::FailedPrecondition, "NOT_UPGRADED", "not_done", "retry");
+        let mut details = rpc::Status::decode(pending.details()).unwrap();
+        details.details.push(prost_types::Any::from_msg(&rpc::RetryInfo::default()).unwrap());
+        let pending =
+            tonic::Status::with_details(pending.code(), "retry", details.encode_to_vec().into());
+
+        let error = AttemptFailure::from_status("a:1", &pending).into_error(CallKind::Write);
+        assert_matches!(error, Error::Unavailable { message, .. } if message == "a:1: retry");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::attempts::MAX_RETRY_DELAY;
+use crate::builders::whole_seconds;
 use crate::client::Client;
 use crate::failure::{CallKind, Error, MissingResource};
 use crate::proto::etcdserverpb as pb;
@@ -62,7 +63,7 @@ impl Client {
     /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease already exists, which an
     /// internal retry of this call can also cause.
     pub async fn grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, Error> {
-        let ttl = ttl.as_secs_f64().ceil() as i64;
+        let ttl = whole_seconds(ttl);
         self.call(CallKind::IdempotentWrite, |attempt| async move {
             let request = attempt.request(pb::LeaseGrantRequest { ttl, id });
             let sent_at = Instant::now();

@@ -23,10 +23,12 @@
 //! | task | calls |
 //! |---|---|
 //! | one key | [`Client::get`], [`Client::set`], [`Client::delete`], [`Client::update`] |
-//! | many keys | [`Client::get_prefix`], [`Client::delete_prefix`], [`Client::pages`], [`Client::range`] |
+//! | counters | [`Client::add`], [`Client::add_with`] |
+//! | keys that expire | [`Client::set_with_ttl`], [`Client::get_and_renew`], [`Client::renew_key`], [`Client::ttl`] |
+//! | many keys | [`Client::get_many`], [`Client::get_prefix`], [`Client::delete_prefix`], [`Client::pages`], [`Client::range`] |
 //! | transactions | [`Client::txn`] with [`TxnRequest::new`] |
 //! | changes | [`Client::watch_prefix`], [`Client::watch`], [`Client::cache`], [`Client::history`] |
-//! | leases | [`Client::grant`], [`Client::set_with_lease`], [`Client::keep_alive`] |
+//! | leases | [`Client::grant`], [`Client::set_with_lease`], [`Client::keep_alive`], [`Client::lease_ttls`] |
 //! | users and roles | [`Client::user_add`], [`Client::role_grant_permission`], [`Client::auth_enable`] |
 //! | locks and elections | [`Client::lock`], [`Client::try_lock`], [`Client::campaign`] with [`Candidate::lead`], [`Client::observe`] |
 //!
@@ -48,6 +50,8 @@
 //! - A write is retried only if the last attempt certainly had no effect: the connection was
 //!   refused, or the server said so. Otherwise the client returns [`Error::OutcomeUnknown`],
 //!   because a retry could apply the write twice, the second time after a write of another client.
+//! - A renewal, and an add with an [idempotency key](AddOptions::idempotency_key), are safe to
+//!   repeat. They are retried after an unknown outcome too.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), mokv_client::Error> {
@@ -65,10 +69,12 @@ mod adaptive;
 mod attempts;
 mod auth;
 mod backup;
+mod batches;
 mod builders;
 mod cache;
 mod client;
 mod connection;
+mod counter;
 mod details;
 mod etcd;
 mod failure;
@@ -90,6 +96,7 @@ mod request;
 mod send;
 mod space;
 mod transfer;
+mod ttl;
 mod update;
 mod watch;
 
@@ -98,9 +105,11 @@ mod fake;
 
 pub use adaptive::AdaptiveLimit;
 pub use backup::Backup;
+pub use batches::LeaseTimes;
 pub use builders::Operand;
 pub use cache::Cache;
 pub use client::{Client, Deleted, MAX_VALUE_BYTES, Value};
+pub use counter::{AddOptions, AddOutcome, parse_number};
 pub use failure::Error;
 pub use keys::{Keys, prefix_end};
 pub use lease::{KeepAlive, Lease};
@@ -120,8 +129,9 @@ pub use proto::mvccpb;
 pub use proto::mvccpb::{Event, KeyValue};
 pub use proto::v1::browse_request::Grouping;
 pub use proto::v1::{
-    BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse, MemberProgress, Rates,
-    StatusResponse as Status, TopCall, TopResponse as Top, TopRow, TopWatch,
+    AddRequest, AddResponse, BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse,
+    MemberProgress, Rates, RenewRequest, RenewResponse, StatusResponse as Status, TopCall,
+    TopResponse as Top, TopRow, TopWatch,
 };
 pub use space::Space;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};

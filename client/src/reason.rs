@@ -17,14 +17,21 @@ pub(crate) enum ErrorReason {
     Compacted,
     InvalidAuthToken,
     Learner,
+    NotANumber,
     NotAdmin,
+    NumberOverflow,
     OldAuthRevision,
     PermissionDenied,
     PrefixQuota,
     RangeTooLarge,
+    TooManyOperations,
+    Unsupported,
     UrlExists,
     UserEmpty,
 }
+
+/// The text of [`ErrorReason::Unsupported`].
+const UNSUPPORTED: &str = "not supported";
 
 /// Each reason with its code and its error texts. Most of the texts are etcd's, so they never
 /// change. Older releases of etcd send the texts that begin with `auth:`, with the gRPC code
@@ -39,10 +46,14 @@ const REASONS: &[(ErrorReason, &str, &[&str])] = &[
     (ErrorReason::Compacted,        "COMPACTED",          &["etcdserver: mvcc: required revision has been compacted"]),
     (ErrorReason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token", "auth: invalid auth token"]),
     (ErrorReason::Learner,          "LEARNER",            &["etcdserver: rpc not supported for learner"]),
+    (ErrorReason::NotANumber,       "NOT_A_NUMBER",       &["not a number"]),
+    (ErrorReason::NumberOverflow,   "NUMBER_OVERFLOW",    &["number overflow"]),
     (ErrorReason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old", "auth: revision in header is old"]),
     (ErrorReason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
     (ErrorReason::PrefixQuota,      "PREFIX_QUOTA_EXCEEDED", &["prefix quota exceeded"]),
     (ErrorReason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
+    (ErrorReason::TooManyOperations, "TOO_MANY_OPERATIONS", &["etcdserver: too many operations in txn request"]),
+    (ErrorReason::Unsupported,      "NOT_UPGRADED",       &[UNSUPPORTED]),
     (ErrorReason::UrlExists,        "URL_EXISTS",         &["etcdserver: Peer URLs already exists"]),
     (ErrorReason::UserEmpty,        "USER_EMPTY",         &["etcdserver: user name is empty"]),
     (ErrorReason::NotAdmin,         "NOT_ADMIN",          &[
@@ -81,6 +92,13 @@ impl ErrorReason {
         Some(format!("{addr}: {}", texts.first()?))
     }
 
+    /// Returns whether the server's message must follow the canonical one, because only the former
+    /// names the key or the remedy.
+    pub(crate) fn needs_server_text(self) -> bool {
+        use ErrorReason::{NotANumber, NumberOverflow, Unsupported};
+        matches!(self, NotANumber | NumberOverflow | Unsupported)
+    }
+
     /// Recovers the reason from a message of [`ErrorReason::to_message`], which has the form
     /// `ADDR: TEXT`. Also accepts a bare `TEXT`, as from a cancelled watch, and
     /// `ADDR: TEXT: DETAIL` if the text has no colon.
@@ -112,6 +130,25 @@ impl ErrorReason {
         use ErrorReason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
         matches!(self, AuthFailed | InvalidAuthToken | OldAuthRevision | UserEmpty)
     }
+}
+
+/// If a server lacks a method of `mokv.v1.KV`, replaces its `status` by one with the reason
+/// [`ErrorReason::Unsupported`] and a remedy. Returns any other status unchanged.
+pub(crate) fn explain_unsupported(status: Status, is_mokv: bool) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let advice = match is_mokv {
+        true => {
+            "this member runs a release of mökv without this operation; nothing was done. Upgrade \
+             all members, and run `mokv upgrade finish`"
+        }
+        false => {
+            "only mökv has this operation, and this server is etcd or its gRPC proxy; nothing was \
+             done. Call a member of a mökv cluster"
+        }
+    };
+    Status::unimplemented(format!("{UNSUPPORTED}: {advice}"))
 }
 
 impl StatusResponse {
@@ -146,6 +183,34 @@ mod tests {
         );
         assert!(!refused(Code::ResourceExhausted, "MEMORY_FULL").is_prefix_quota_exceeded());
         assert!(refused(Code::InvalidArgument, "USER_EMPTY").is_unauthenticated());
+    }
+
+    #[test]
+    fn an_error_about_a_number_keeps_the_name_of_its_key() {
+        let refused = |reason| error(&detailed(Code::InvalidArgument, reason, "not_done", "a: b"));
+        let [text, overflow] = ["NOT_A_NUMBER", "NUMBER_OVERFLOW"].map(refused);
+        assert!(text.is_not_a_number() && !text.is_overflow());
+        assert!(overflow.is_overflow() && !overflow.is_not_a_number());
+        assert_eq!(text.to_string(), "[::1]:1: not a number: a: b");
+    }
+
+    #[test]
+    fn an_unsupported_operation_has_the_remedy_for_its_server() {
+        let lacking = |is_mokv| explain_unsupported(Status::unimplemented("no method"), is_mokv);
+        let unfinished = detailed(Code::FailedPrecondition, "NOT_UPGRADED", "not_done", "finish");
+        for (status, remedy) in [
+            (lacking(false), "only mökv"),
+            (lacking(true), "`mokv upgrade finish`"),
+            (unfinished, "finish"),
+        ] {
+            let failure = AttemptFailure::from_status("a:1", &status);
+            assert!(!failure.allows_retry(CallKind::DeduplicatedWrite) && !failure.connection_lost);
+            let error = error(&status);
+            assert!(error.is_unsupported() && error.to_string().contains(remedy), "{error}");
+        }
+
+        assert!(!error(&Status::unimplemented("another call")).is_unsupported());
+        assert_eq!(explain_unsupported(Status::unavailable("busy"), true).message(), "busy");
     }
 
     #[test]

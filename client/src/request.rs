@@ -6,6 +6,7 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::proto::api::kv_client::KvClient as ApiClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::v1::kv_client::KvClient as ExtendedClient;
 use crate::transfer::MonitoredChannel;
 
 /// The longest response that a server sends.
@@ -65,4 +66,9 @@ pub(crate) fn native_kv_client(channel: MonitoredChannel) -> ApiClient<Monitored
 /// Returns a client of etcd's `KV`.
 pub(crate) fn etcd_kv_client(channel: MonitoredChannel) -> KvClient<MonitoredChannel> {
     KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+/// Returns a client of `mokv.v1.KV`.
+pub(crate) fn extended_kv_client(channel: MonitoredChannel) -> ExtendedClient<MonitoredChannel> {
+    ExtendedClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

@@ -4,12 +4,15 @@
 //! All other attempts are unary calls, so that a proxy can choose a member for each. Connecting and
 //! logging in also happen only on the unary path. That keeps the pipelined path cheap: one clock
 //! reading, one lock of the pool, and a small future.
+//!
+//! A transaction with an *extension*, such as an add or a TTL, goes to `mokv.v1.KV`. In etcd's
+//! method, etcd and earlier releases would ignore the unknown fields, and execute the rest.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::attempts::FirstAttempt;
 use crate::client::Client;
@@ -19,8 +22,8 @@ use crate::proto::api;
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_result::Response;
-use crate::reason::ErrorReason;
-use crate::request::{CallAttempt, etcd_kv_client, native_kv_client};
+use crate::reason::{ErrorReason, explain_unsupported};
+use crate::request::{CallAttempt, etcd_kv_client, extended_kv_client, native_kv_client};
 
 /// A request that has a pipelined and a unary form.
 pub(crate) trait KeyRequest: Message {
@@ -128,7 +131,7 @@ impl Client {
             .map(|result| result.and_then(R::response))
         {
             Some(Ok(response)) => return Some(Ok(response)),
-            Some(Err(status)) if is_too_large(&status) => return None,
+            Some(Err(status)) if needs_unary_call(&status) => return None,
             Some(Err(status)) => AttemptFailure::from_status(addr, &status),
             None => AttemptFailure::timed_out(addr),
         };
@@ -176,13 +179,45 @@ calls! {
     delete, Delete, native_kv_client: api::DeleteRequest => api::DeleteResponse, if always;
     range, Range, etcd_kv_client: pb::RangeRequest => pb::RangeResponse, if reads_one_key;
     put, Put, etcd_kv_client: pb::PutRequest => pb::PutResponse, if always;
-    txn, Txn, etcd_kv_client: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
 }
 
-/// Returns whether the server has rejected a pipelined read because its response is too large. A
-/// unary call has no such limit.
-fn is_too_large(status: &Status) -> bool {
-    ErrorReason::of(status) == Some(ErrorReason::RangeTooLarge)
+impl KeyRequest for pb::TxnRequest {
+    type Response = pb::TxnResponse;
+
+    fn suits_pipeline(&self) -> bool {
+        names_single_keys(self)
+    }
+
+    fn to_call(&self) -> Request {
+        let call = if self.has_extensions() { Request::ExtendedTxn } else { Request::Txn };
+        call(self.clone())
+    }
+
+    fn response(result: Response) -> Result<pb::TxnResponse, Status> {
+        match result {
+            Response::Txn(response) | Response::ExtendedTxn(response) => Ok(response),
+            _ => Err(unexpected_result()),
+        }
+    }
+
+    async fn send_unary(&self, attempt: CallAttempt) -> Result<pb::TxnResponse, Status> {
+        let request = attempt.request(self.clone());
+        let response = if self.has_extensions() {
+            let is_mokv = attempt.is_mokv();
+            let response = Box::pin(extended_kv_client(attempt.channel).txn(request)).await;
+            response.map_err(|status| explain_unsupported(status, is_mokv))
+        } else {
+            Box::pin(etcd_kv_client(attempt.channel).txn(request)).await
+        };
+        Ok(response?.into_inner())
+    }
+}
+
+/// Returns whether a call that its pipeline has rejected must be repeated as a unary call. That has
+/// no limit on the response, and explains a method that the server lacks.
+fn needs_unary_call(status: &Status) -> bool {
+    status.code() == Code::Unimplemented
+        || ErrorReason::of(status) == Some(ErrorReason::RangeTooLarge)
 }
 
 fn always<T>(_: &T) -> bool {

@@ -23,6 +23,8 @@ enum Fault {
     Reject,
     Hang,
     Reset,
+    /// The server runs a release without `mokv.v1.KV`.
+    Outdated,
 }
 
 /// For each stream, the total size of its requests, and the fault to inject.
@@ -50,6 +52,13 @@ fn run(
                         code: status.code().into(),
                         ..details
                     })
+                }
+                Some(Fault::Outdated) => {
+                    for call in &request.calls {
+                        assert_matches!(call.request, Some(Request::ExtendedTxn(_)));
+                    }
+                    let code = Code::Unimplemented.into();
+                    Response::Status(crate::proto::rpc::Status { code, ..<_>::default() })
                 }
                 Some(Fault::Hang) => pending().await,
                 Some(Fault::Reset) => return Err(Status::internal("reset")),
@@ -84,6 +93,7 @@ async fn start(timeout: Duration) -> (Client, Streams) {
                         .streaming(run, call)
                         .await
                 }
+                "/mokv.v1.KV/Txn" => fake::unimplemented(),
                 "/api.KV/Set" => fake::unary(call, |()| SetResponse::default()).await,
                 _ => {
                     fake::unary(call, |()| crate::Status {
@@ -153,6 +163,21 @@ async fn a_failure_retires_a_pipeline_and_only_a_rejected_write_is_retried() {
             until_stream(&client, 2).await;
         }
     }
+}
+
+#[tokio::test]
+async fn an_add_that_a_member_lacks_is_unsupported_and_retires_no_pipeline() {
+    let (client, streams) = start(FAILURE_PAUSE).await;
+    until_stream(&client, 1).await;
+    streams.lock().unwrap()[0] = (0, Some(Fault::Outdated));
+    for result in join_all((0..BURST).map(|_| client.add("k", 1))).await {
+        let error = result.unwrap_err();
+        assert!(error.is_unsupported() && error.to_string().contains("upgrade finish"), "{error}");
+    }
+
+    let (bytes, _) = std::mem::take(&mut streams.lock().unwrap()[0]);
+    assert!(bytes > 0, "the adds were pipelined");
+    assert_eq!(burst(&client).await, vec![Ok(1); BURST]);
 }
 
 #[tokio::test]
