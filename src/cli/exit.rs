@@ -209,7 +209,7 @@ fn hint(error: &ClientError) -> &'static str {
         _ if is_denied_to_user(error) => {
             "; give a --user whose role allows this: keys need `mokv role grant-permission`, and other calls the role root"
         }
-        _ if error.is_unimplemented() => {
+        _ if error.is_unimplemented() && !error.is_unsupported() => {
             "; this command does not work on etcd or behind its gRPC proxy"
         }
         ClientError::Unavailable { .. } | ClientError::DeadlineExceeded { .. } => {

@@ -154,6 +154,10 @@ pub(in crate::cli) fn is_too_large(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use prost::Message;
+
     use super::*;
     use crate::server::MAX_KEY_BYTES;
 
@@ -209,7 +213,17 @@ mod tests {
 
     #[test]
     fn a_batch_fits_into_a_transaction() {
-        const { assert!(2 * (MAX_BATCH_BYTES + MAX_KEY_BYTES) < mokv::store::TxnLimits::DEFAULT.bytes) };
+        // A batch is sized by its keys and values alone, so the limit must leave space for a guard
+        // and for all options of each put.
+        let key = vec![b'k'; (MAX_BATCH_BYTES + MAX_KEY_BYTES).div_ceil(MAX_BATCH_KEYS)];
+        let put = mokv_client::PutRequest::new(&key, "")
+            .with_ttl(Duration::MAX)
+            .with_remaining_ttl(Duration::MAX)
+            .with_version(u64::MAX);
+        let guards = vec![Compare::revision(&key).equals(u64::MAX); MAX_BATCH_KEYS];
+        let batch = flat_txn(&guards, &vec![RequestOp::from(put); MAX_BATCH_KEYS]);
+        assert!(batch.encoded_len() < mokv::store::TxnLimits::DEFAULT.bytes);
+
         const { assert!(mokv::store::TxnLimits::CEILING.bytes <= MAX_STORED_BYTES) };
     }
 }

@@ -1,17 +1,25 @@
 //! Adds to a counter, which is a key whose value is a decimal number: `mokv incr`.
 
-use mokv_client::{Item, Value};
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser;
+use mokv_client::{AddOptions, AddOutcome, Client, Error, Item, parse_number};
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, failed};
-use crate::cli::output::{
-    OutputFormat, OutputPrinter, PAIR_HEADER, escape, pair_row, print_json_pair,
-};
+use crate::cli::exit::{CliError, failed, note, usage};
+use crate::cli::input::values;
+use crate::cli::output::{OutputFormat, PAIR_HEADER, pair_row, print_json_pair, print_with};
 use crate::cli::quoting::display_name;
 
 const HELP: &str = "\
 The value is a signed 64-bit decimal; a missing key counts as 0. The key keeps its lease. Prints the \
-sum in the formats of `mokv get`. A write with an unknown outcome is not repeated, and exits with 4.";
+sum in the formats of `mokv get`. If the sum would be outside --min or --max, prints the present value \
+with revision 0, and exits with 1.
+
+A write with an unknown outcome is not repeated, and exits with 4. With --idempotency-key it is \
+repeated until --timeout, and you may run the command again: for a day, the key mokv/receipts/ID \
+records its outcome. That option and --ttl do not work on etcd, or before an upgrade from 0.12.0 is \
+finalized.";
 
 /// Adds to the number in a key.
 #[derive(Debug, clap::Args)]
@@ -22,50 +30,143 @@ pub(crate) struct IncrArgs {
     /// May be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     amount: i64,
+    /// Add only if the sum is at least this
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    min: Option<i64>,
+    /// Add only if the sum is at most this
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max: Option<i64>,
+    /// If the key is new, remove it after this time: 60, 90s, 1h
+    #[arg(long, value_name = "TIME", value_parser = values::ttl)]
+    ttl: Option<Duration>,
+    /// Add only once, however often the command runs with this id
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    idempotency_key: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
-    let not_written_error =
-        |problem| failed!("{}: {problem}; nothing was written", display_name(&args.key));
-    args.client.run(async |client| {
-        let update = client.try_update(&args.key, |old| {
-            sum(old, args.amount).map(|sum| Some(sum.to_string())).map_err(not_written_error)
-        });
-        let Value { value, revision } = update.await?.expect("a sum is a value");
-        let item = Item { key: args.key.clone(), value, revision };
-        let mut printer = OutputPrinter::stdout();
-        match args.client.output.unwrap_or(OutputFormat::Plain) {
-            OutputFormat::Plain => printer.line(format_args!("{}", escape(&item.value)))?,
-            OutputFormat::Table => printer.table(&PAIR_HEADER, [pair_row(&item)])?,
-            OutputFormat::Json => print_json_pair(&mut printer, &item)?,
+/// The reason why an add wrote nothing, or may not have.
+#[derive(Debug, PartialEq, Eq)]
+enum IncrFailure {
+    NotANumber,
+    Overflow,
+    OutOfBounds { value: i64 },
+    Client(Error),
+}
+
+impl From<Error> for IncrFailure {
+    fn from(error: Error) -> IncrFailure {
+        match error {
+            _ if error.is_not_a_number() => IncrFailure::NotANumber,
+            _ if error.is_overflow() => IncrFailure::Overflow,
+            _ => IncrFailure::Client(error),
         }
-        printer.finish()
+    }
+}
+
+pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
+    if let Some((min, max)) = args.min.zip(args.max)
+        && min > max
+    {
+        return Err(usage!("--min {min} is greater than --max {max}"));
+    }
+
+    args.client.run(async |client| {
+        let amount = args.amount;
+        let problem = match args.add(&client).await {
+            Ok((Some(sum), revision)) => return args.print(sum, revision),
+            Ok((None, _)) => return Ok(()),
+            Err(IncrFailure::Client(error)) => return Err(error.into()),
+            Err(IncrFailure::NotANumber) => "the value is not a 64-bit integer".to_owned(),
+            Err(IncrFailure::Overflow) => format!("adding {amount} overflows 64 bits"),
+            Err(IncrFailure::OutOfBounds { value }) => {
+                // A closed pipe makes `mokv` exit with 0, which would hide the failure.
+                let _ = args.print(value, 0);
+                format!("adding {amount} to {value} is out of bounds")
+            }
+        };
+        Err(failed!("{}: {problem}; nothing was written", display_name(&args.key)))
     })
 }
 
-/// Returns `old` plus `amount`. Ignores white space around `old`, because `echo 5 | mokv set`
-/// stores a newline.
-fn sum(old: Option<&[u8]>, amount: i64) -> Result<i64, String> {
-    let text = str::from_utf8(old.unwrap_or(b"0").trim_ascii()).ok();
-    let old: i64 =
-        text.and_then(|digits| digits.parse().ok()).ok_or("the value is not a 64-bit integer")?;
-    old.checked_add(amount).ok_or_else(|| format!("adding {amount} to {old} overflows 64 bits"))
+impl IncrArgs {
+    /// Adds the amount, and returns the sum and its revision. For a repeat, the sum may be unknown.
+    async fn add(&self, client: &Client) -> Result<(Option<i64>, u64), IncrFailure> {
+        let mut options = AddOptions::default();
+        options = self.min.into_iter().fold(options, AddOptions::min);
+        options = self.max.into_iter().fold(options, AddOptions::max);
+        options = self.ttl.into_iter().fold(options, AddOptions::ttl);
+        options = self.idempotency_key.iter().fold(options, AddOptions::idempotency_key);
+
+        let needs_server_add = self.ttl.is_some() || self.idempotency_key.is_some();
+        match client.add_with(&self.key, self.amount, options).await {
+            Ok(AddOutcome::Added { sum, revision }) => Ok((Some(sum), revision)),
+            Ok(AddOutcome::AlreadyApplied { sum, revision }) => {
+                let caveat = if sum.is_none() { "; that sum cannot be read any more" } else { "" };
+                note!("the amount was already added, at revision {revision}{caveat}");
+                Ok((sum, revision))
+            }
+            Ok(AddOutcome::OutOfBounds { value }) => Err(IncrFailure::OutOfBounds { value }),
+            Err(error) if error.is_unsupported() && !needs_server_add => {
+                let change = |old: Option<&[u8]>| self.sum(old).map(|sum| Some(sum.to_string()));
+                let new = client.try_update(&self.key, change).await?.expect("a sum is a value");
+                Ok((parse_number(&new.value), new.revision))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Computes the sum for a compare-and-swap, in a cluster that cannot add.
+    fn sum(&self, old: Option<&[u8]>) -> Result<i64, IncrFailure> {
+        let value = old.map_or(Some(0), parse_number).ok_or(IncrFailure::NotANumber)?;
+        let sum = i128::from(value) + i128::from(self.amount);
+        let bounds =
+            self.min.map_or(i128::MIN, i128::from)..=self.max.map_or(i128::MAX, i128::from);
+        if !bounds.contains(&sum) {
+            return Err(IncrFailure::OutOfBounds { value });
+        }
+        i64::try_from(sum).map_err(|_| IncrFailure::Overflow)
+    }
+
+    /// Prints the key with the value `number`.
+    fn print(&self, number: i64, revision: u64) -> Result<(), CliError> {
+        let item = Item { key: self.key.clone(), value: number.to_string().into(), revision };
+        print_with(|printer| match self.client.output.unwrap_or(OutputFormat::Plain) {
+            OutputFormat::Plain => printer.line(format_args!("{number}")),
+            OutputFormat::Table => printer.table(&PAIR_HEADER, [pair_row(&item)]),
+            OutputFormat::Json => print_json_pair(printer, &item),
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args, Command, FromArgMatches};
+
     use super::*;
+
+    /// Returns the sum that `mokv incr k OPERANDS` computes for the value `old`.
+    fn sum(old: Option<&str>, operands: &str) -> Result<i64, IncrFailure> {
+        let words = ["incr", "k"].into_iter().chain(operands.split(' '));
+        let matches = IncrArgs::augment_args(Command::new("incr")).get_matches_from(words);
+        IncrArgs::from_arg_matches(&matches).unwrap().sum(old.map(str::as_bytes))
+    }
 
     #[test]
     fn only_integers_are_counted_and_none_wraps() {
-        assert_eq!([sum(None, -2), sum(Some(b" 41\r\n"), 1)], [Ok(-2), Ok(42)]);
-        for bad in [&b""[..], b"1.0", b"1 2", b"0x1", b"1\0", b"\xff", b"9223372036854775808"] {
-            assert!(sum(Some(bad), -1).is_err_and(|it| it.contains("integer")), "{bad:?}");
-        }
+        assert_eq!([sum(None, "-2"), sum(Some(" 41\r\n"), "1")], [Ok(-2), Ok(42)]);
+        assert_eq!(sum(Some("1.0"), "1"), Err(IncrFailure::NotANumber));
         for (old, amount) in [("1", i64::MAX), ("-1", i64::MIN)] {
-            assert!(sum(Some(old.as_bytes()), amount).is_err_and(|it| it.contains("overflows")));
+            assert_eq!(sum(Some(old), &amount.to_string()), Err(IncrFailure::Overflow));
+        }
+    }
+
+    #[test]
+    fn the_bounds_are_inclusive_and_come_before_an_overflow() {
+        assert_eq!(sum(Some("-3"), "-2 --min -5 --max -5"), Ok(-5));
+        for operands in ["-2 --min 2", "2 --max 4", "9223372036854775807 --max 0"] {
+            assert_eq!(sum(Some("3"), operands), Err(IncrFailure::OutOfBounds { value: 3 }));
         }
     }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use bytes::Bytes;
 use mokv_client::{
-    Client, DeleteRangeRequest, Error, Item, Keys, MAX_VALUE_BYTES, RangeRequest, TxnRequest, Value,
+    Client, Compare, DeleteRangeRequest, Error, Item, Keys, MAX_VALUE_BYTES, PutRequest,
+    RangeRequest, TxnRequest, Value,
 };
 
 use super::list;
@@ -43,6 +45,9 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "N", conflicts_with = "stale")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
+    /// Also restart the key's time to live
+    #[arg(long, conflicts_with_all = ["prefix", "stale", "revision"])]
+    renew: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -74,7 +79,7 @@ pub(crate) struct SetArgs {
     /// Write only if the key was last written at this revision; 0: only if absent
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
-    /// Remove the key after this time, at least 2 seconds, unless set again: 60, 90s, 1h
+    /// Remove the key after this time, unless set again or renewed: 60, 90s, 1h
     #[arg(long, value_name = "TIME", value_parser = values::ttl)]
     ttl: Option<Duration>,
     /// Remove the key when this lease expires or is revoked
@@ -114,7 +119,10 @@ pub(crate) struct DeleteArgs {
 }
 
 pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
-    args.client.fill_from_etcd_env_if_no_local_server();
+    // A renewal changes the cluster, so it must not follow variables that may name another one.
+    if !args.renew {
+        args.client.fill_from_etcd_env_if_no_local_server();
+    }
     if args.prefix {
         return get_prefix(&args);
     }
@@ -122,6 +130,7 @@ pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
         let stored = match args.revision {
             Some(revision) => read_at(&client, &args.key, revision).await?,
+            None if args.renew => client.get_and_renew(&args.key).await?,
             None if args.stale => client.get_stale(args.key.as_str()).await?,
             None => client.get(args.key.as_str()).await?,
         };
@@ -176,37 +185,66 @@ async fn is_reachable(client: &Client, endpoint: &str) -> bool {
 }
 
 pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
-    let value = args.read_value()?;
-    let key = args.key;
-    let format = args.client.output;
-    args.client.run(|client| async move {
-        let lease = match args.ttl {
-            Some(ttl) => client.grant(ttl).await?.id,
-            None => args.lease.unwrap_or(0),
+    let value = Bytes::from(args.read_value()?);
+    args.client.run(async |client| {
+        let written = match (args.ttl, args.lease) {
+            (Some(ttl), _) => args.write_with_ttl(&client, value, ttl).await?,
+            (None, Some(id)) => args.write(&client, value, id).await.map_err(lease_error(id))?,
+            (None, None) => args.write(&client, value, 0).await?,
         };
 
-        let written = match args.if_revision {
-            None if lease == 0 => client.set(&key, value).await.map(Some),
-            None => client.set_with_lease(&key, value, lease).await.map(Some),
-            Some(expected) => client.set_with_lease_if_revision(&key, value, lease, expected).await,
-        };
-
-        let is_rejected =
-            matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. }));
-        if args.ttl.is_some() && is_rejected {
-            // The write was rejected, so the lease that was just granted for `--ttl` is unused. If
-            // revoking it fails, it expires by itself.
-            let _ = client.revoke(lease).await;
-        }
-
-        let written = written.map_err(lease_error(lease))?;
-        let revision =
-            written.ok_or_else(|| revision_mismatch_error(&key, args.if_revision.unwrap_or(0)))?;
-        print_with(|out| print_written(out, format, &[(key, revision)]))
+        let expected = args.if_revision.unwrap_or(0);
+        let revision = written.ok_or_else(|| revision_mismatch_error(&args.key, expected))?;
+        print_with(|out| print_written(out, args.client.output, &[(args.key.clone(), revision)]))
     })
 }
 
 impl SetArgs {
+    /// Writes the key, and attaches it to `lease` unless that is 0. Returns the write's revision,
+    /// or `None` if the key has another revision than `--if-revision`.
+    async fn write(&self, client: &Client, value: Bytes, lease: i64) -> Result<Option<u64>, Error> {
+        let key = self.key.as_str();
+        match self.if_revision {
+            None if lease == 0 => client.set(key, value).await.map(Some),
+            None => client.set_with_lease(key, value, lease).await.map(Some),
+            Some(expected) => client.set_with_lease_if_revision(key, value, lease, expected).await,
+        }
+    }
+
+    /// Writes the key as [`SetArgs::write`] does, but with a TTL.
+    async fn write_with_ttl(
+        &self,
+        client: &Client,
+        value: Bytes,
+        ttl: Duration,
+    ) -> Result<Option<u64>, CliError> {
+        let put = PutRequest::new(&self.key, value.clone()).with_ttl(ttl);
+        let unchanged = self.if_revision.map(|it| Compare::revision(&self.key).equals(it));
+        let request = unchanged.into_iter().fold(TxnRequest::new(), TxnRequest::when).then(put);
+        match client.txn(request).await {
+            Ok(response) => Ok(response.succeeded.then(|| response.revision())),
+            Err(error) if error.is_unsupported() => self.write_with_grant(client, value, ttl).await,
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Writes the key with a newly granted lease, for a cluster that has no put with a TTL.
+    async fn write_with_grant(
+        &self,
+        client: &Client,
+        value: Bytes,
+        ttl: Duration,
+    ) -> Result<Option<u64>, CliError> {
+        let lease = client.grant(ttl).await?.id;
+        let written = self.write(client, value, lease).await;
+        if matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. })) {
+            // The write was rejected, so the lease is unused. If revoking it fails, it expires by
+            // itself.
+            let _ = client.revoke(lease).await;
+        }
+        written.map_err(lease_error(lease))
+    }
+
     /// Returns the value argument, or else reads stdin. Rejects an empty stdin, which usually comes
     /// from an unset variable or a failed pipeline.
     fn read_value(&self) -> Result<Vec<u8>, CliError> {
@@ -299,8 +337,7 @@ impl DeleteArgs {
 /// Reads the value that a key had at a revision.
 async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, CliError> {
     let request = RangeRequest::new(key).at_revision(revision);
-    let stored = client.range(request).await?.kvs.pop().ok_or(Error::NotFound)?;
-    Ok(Value { revision: stored.revision(), value: stored.value })
+    Ok(client.range(request).await?.kvs.pop().ok_or(Error::NotFound)?.into())
 }
 
 fn revision_mismatch_error(key: &str, expected: u64) -> CliError {

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use mokv_client::etcdserverpb::LeaseTimeToLiveResponse;
-use mokv_client::{Client, Error, Lease, RangeRequest};
+use mokv_client::{Client, Error, Lease};
 use serde_json::json;
 
 use crate::cli::client::ClientArgs;
@@ -12,10 +11,6 @@ use crate::cli::exit::{CliError, print_stderr};
 use crate::cli::input::values;
 use crate::cli::leases::{hex_id, lease_error};
 use crate::cli::output::{OutputFormat, OutputPrinter, escape};
-
-/// How many times `mokv ttl` reads a key whose lease disappears between reading the key and looking
-/// up the lease.
-const MAX_KEY_READS: usize = 3;
 
 const GRANT_HELP: &str = "\
 Output:
@@ -231,34 +226,15 @@ async fn time_to_live(
 pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
     args.client.fill_from_etcd_env_if_no_local_server();
     args.client.run(async |client| {
-        let lease = lease_of(&client, &args.key).await?;
-        let ttl = lease.as_ref().map_or(-1, |response| response.ttl);
-        let (granted, id) =
-            lease.map(|response| (response.granted_ttl, hex_id(response.id))).unzip();
+        let lease = client.lease_of(&args.key).await?;
+        let ttl = lease.map_or(-1, |(_, times)| times.remaining.as_secs().cast_signed());
+        let (granted, id) = lease.map(|(id, times)| (times.granted.as_secs(), hex_id(id))).unzip();
         let json = json!({"key": args.key, "ttl": ttl, "granted_ttl": granted, "lease": id});
         let granted = granted.map_or_default(|seconds| seconds.to_string());
         let key = escape(args.key.as_bytes()).into_owned();
         let row = [key, ttl.to_string(), granted, id.unwrap_or_default()];
         print(&args.client, &ttl.to_string(), &["KEY", "TTL", "GRANTED", "LEASE"], row, &json)
     })
-}
-
-/// Returns the lease of `key`, or `None` if it has none. Fails with `NotFound` if the key is
-/// missing, or if its lease has expired and etcd has not removed the key yet.
-async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveResponse>, Error> {
-    for _ in 0..MAX_KEY_READS {
-        let stored =
-            client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
-        if stored.lease == 0 {
-            return Ok(None);
-        }
-        match client.time_to_live(stored.lease, false).await {
-            // The key may have moved to another lease meanwhile, so read it again.
-            Err(Error::NotFound) => {}
-            lease => return lease.map(Some),
-        }
-    }
-    Err(Error::NotFound)
 }
 
 fn print_lease(args: &ClientArgs, plain: &str, lease: Lease) -> Result<(), CliError> {

@@ -9,12 +9,15 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mokv_client::etcdserverpb::response_op::Response;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
-use mokv_client::{Compare, DeleteRangeRequest, Keys, PutRequest, RangeRequest, TxnRequest};
+use mokv_client::{
+    AddRequest, Compare, DeleteRangeRequest, Keys, PutRequest, RangeRequest, RenewRequest,
+    TxnRequest, parse_number,
+};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::input::words::{split, unquote};
-use crate::cli::input::{read_stdin, typography};
+use crate::cli::input::{read_stdin, typography, values};
 use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_pair};
 use crate::cli::quoting::quote;
 
@@ -22,6 +25,10 @@ use crate::cli::quoting::quote;
 const MAX_TEXT_BYTES: usize = 8 << 20;
 /// The flag of a put that precedes a lease id.
 const LEASE_FLAG: &str = "--lease=";
+/// The flag of a put or an add that precedes a time to live.
+const TTL_FLAG: &str = "--ttl=";
+const OPERATION_FORMS: &str =
+    "write put KEY VALUE, get KEY [--prefix], del KEY [--prefix], add KEY AMOUNT or renew KEY";
 const RANGE_FORMS: &str = "after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END";
 
 const HELP: &str = "\
@@ -34,6 +41,14 @@ otherwise:
   del reserved/7 --prefix
 
   get stock/7
+
+Unlike etcd, mökv also has counters and keys that expire:
+
+  number(\"logins/ann\") < \"5\"     a missing key counts as 0
+
+  add logins/ann 1 --ttl=1h      prints the sum; the TTL applies only to a new key
+  put sessions/7 ann --ttl=30m
+  renew sessions/6
 
 A word is stored as written, unless it begins with a quote. Double quotes know \\n, \\t, \\\", \\\\, \
 \\xNN and the other escapes of Go; single quotes know none. A # begins a comment at the start of a \
@@ -209,7 +224,11 @@ fn comparison(line: &str) -> Result<Compare, String> {
         "create" | "c" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         "mod" | "m" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
-        _ => return Err(format!("{} is not value, version, create, mod or lease", quote(target))),
+        "number" => (CompareTarget::Value, TargetUnion::Number(number()?)),
+        _ => {
+            let known = "value, version, create, mod, lease or number";
+            return Err(format!("{} is not {known}", quote(target)));
+        }
     };
 
     let result = match sign.trim_matches(['"', '\'']) {
@@ -228,13 +247,16 @@ fn comparison(line: &str) -> Result<Compare, String> {
     })
 }
 
-/// Parses a line with a `put`, `get` or `del`.
+/// Parses a line with a `put`, `add`, `renew`, `get` or `del`.
 fn operation(line: &str) -> Result<RequestOp, String> {
     let (words, mut flags) = arguments(line)?;
     let keys_only = flags.extract_if(.., |flag| *flag == "--keys-only").count() > 0;
     let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE_FLAG)).last();
     let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE_FLAG.len()..], 16));
     let lease = lease.map_err(|_| "the id of a lease is hexadecimal")?.cast_signed();
+    let ttl = flags.extract_if(.., |flag| flag.starts_with(TTL_FLAG)).last();
+    let ttl = ttl.map(|flag| values::ttl(&flag[TTL_FLAG.len()..])).transpose()?;
+    let ttl = ttl.map(|time| i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
 
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let keys = || match (&words[1..], &flags[..]) {
@@ -249,15 +271,25 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     };
 
     Ok(match (&words[..], &flags[..]) {
-        ([b"put", key, value], []) => PutRequest::new(key, value.to_vec()).lease(lease).into(),
+        ([b"put", key, value], []) => {
+            PutRequest { lease, ttl, ..PutRequest::new(key, value.to_vec()) }.into()
+        }
         ([b"put", key], ["--ignore-value"]) => {
-            PutRequest { ignore_value: true, ..PutRequest::new(key, "").lease(lease) }.into()
+            PutRequest { lease, ttl, ignore_value: true, ..PutRequest::new(key, "") }.into()
         }
         ([b"put", ..], _) => {
             return Err(
-                "write put KEY VALUE [--lease=ID], and a value with spaces in quotes".into()
+                "write put KEY VALUE [--lease=ID|--ttl=TIME], and a value with spaces in quotes"
+                    .into(),
             );
         }
+        ([b"add", key, amount], []) => {
+            let amount = parse_number(amount).ok_or("the amount is not a 64-bit integer")?;
+            AddRequest { ttl, ..AddRequest::new(key, amount) }.into()
+        }
+        ([b"add", ..], _) => return Err("write add KEY AMOUNT [--ttl=TIME]".into()),
+        ([b"renew", key], []) => RenewRequest::new(key).into(),
+        ([b"renew", ..], _) => return Err("write renew KEY".into()),
         ([b"get", ..], _) => RangeRequest { keys_only, ..RangeRequest::new(keys()?) }.into(),
         // An empty key usually comes from an unset variable. With `--prefix` or `--from-key`, it
         // would delete all keys.
@@ -267,14 +299,16 @@ fn operation(line: &str) -> Result<RequestOp, String> {
             );
         }
         ([b"del", ..], _) => DeleteRangeRequest::new(keys()?).into(),
-        _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]".into()),
+        _ => return Err(OPERATION_FORMS.into()),
     })
 }
 
 /// Splits an operation into its verb and operands, and its flags. Words after `--` are never flags.
 fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
-    let required = if line.starts_with("put") { 3 } else { 2 };
+    let has_value = line.starts_with("put") || line.starts_with("add");
+    let required = if has_value { 3 } else { 2 };
     let is_flag = |word: &str| match word {
+        _ if word.starts_with(TTL_FLAG) => has_value,
         _ if line.starts_with("put") => word == "--ignore-value" || word.starts_with(LEASE_FLAG),
         "--keys-only" => line.starts_with("get"),
         _ => word == "--prefix" || word == "--from-key",
@@ -291,7 +325,7 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             // In `get KEY END` and `del KEY END`, this word is END. Reject it if it starts with a
             // dash, even a typographic one, because a mistyped flag such as `--prefx` would
             // otherwise be taken as the end of a key range.
-            _ if takes_flags && words.len() == 2 && required == 2 => {
+            _ if takes_flags && words.len() == 2 && !has_value => {
                 if let Some(mark) = typography::leading_dash(word) {
                     return Err(typography::error_message(word, mark));
                 }
@@ -323,6 +357,10 @@ fn print_plain(
             Response::ResponseDeleteRange(range) => {
                 printer.line(format_args!("{} deleted", range.deleted))?;
             }
+            Response::ResponseAdd(add) => printer.line(format_args!("{}", add.sum))?,
+            Response::ResponseRenew(renewal) => {
+                printer.line(format_args!("{} renewed", u8::from(renewal.ttl > 0)))?;
+            }
             Response::ResponsePut(_) | Response::ResponseTxn(_) => {
                 printer.line(format_args!("OK"))?;
             }
@@ -335,6 +373,10 @@ fn json_result(response: &Response) -> serde_json::Value {
     match response {
         Response::ResponseRange(range) => range.kvs.iter().map(json_pair).collect(),
         Response::ResponseDeleteRange(range) => serde_json::json!({"deleted": range.deleted}),
+        Response::ResponseAdd(add) => serde_json::json!({"sum": add.sum}),
+        Response::ResponseRenew(renewal) => {
+            serde_json::json!({"exists": renewal.exists, "ttl": renewal.ttl})
+        }
         Response::ResponsePut(_) | Response::ResponseTxn(_) => serde_json::json!({}),
     }
 }
@@ -342,6 +384,7 @@ fn json_result(response: &Response) -> serde_json::Value {
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
+    use std::time::Duration;
 
     use mokv_client::etcdserverpb::request_op::Request;
 
@@ -411,6 +454,18 @@ mod tests {
     }
 
     #[test]
+    fn counters_and_keys_that_expire_have_operations() {
+        let minute = Duration::from_mins(1);
+        let text = "number(n) < -5\n\nadd n -7 --ttl=1m # why\nput k v --ttl=60\n\nrenew k\n";
+        let expected = TxnRequest::new()
+            .when(Compare::number("n").less_than(-5))
+            .then(AddRequest::new("n", -7).with_ttl(minute))
+            .then(PutRequest::new("k", "v").with_ttl(minute))
+            .otherwise(RenewRequest::new("k"));
+        assert_eq!(parse(text), Ok(expected));
+    }
+
+    #[test]
     fn typographic_marks_are_rejected_outside_of_straight_quotes() {
         for (text, cause) in [
             ("create(“k”) = \"0\"", "U+201C"),
@@ -466,6 +521,12 @@ mod tests {
             "\nput a {\"x\":\"y z\"}",
             "\nput a \"{\"x\":\"y\"}\"",
             "\nput a b --lease=xyz",
+            "\nput a b --ttl=0",
+            "\nadd a",
+            "\nadd a 1.5",
+            "\nadd a 1 --lease=1",
+            "\nrenew a --prefix",
+            "\nget a --ttl=1",
             "\ndel a --prefx",
             "\ndel '' --prefix",
             "\ndel \"\" --from-key",

@@ -117,7 +117,7 @@ impl Target {
                     let response = Some(Response::ResponseTxn(self.evaluate(inner, writes)));
                     responses.push(ResponseOp { response });
                 }
-                Request::RequestRange(_) => unreachable!("a mirror reads outside its transactions"),
+                other => unreachable!("a mirror's transactions only put and delete: {other:?}"),
             }
         }
         TxnResponse { header: None, succeeded, responses }
