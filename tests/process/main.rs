@@ -26,6 +26,7 @@
 //! | `user_errors`    | a mistyped command destroys no key; a failure exits with an error     |
 //! | `files`          | `mokv push` and `pull` deliver whole states; imports keep leases      |
 //! | `client_crate`   | the calls and the examples of the client crate                        |
+//! | `counters`       | adds, receipts and keys with a TTL, in the client and the commands    |
 //! | `namespaces`     | commands as PID 1, and with a process group outside their namespace   |
 //! | `credentials`    | commands and the client crate log in, and renew their tokens          |
 //! | `cached_gets`    | watch progress lets Kubernetes read consistently from its cache       |
@@ -89,6 +90,7 @@ mod commands;
 mod config_files;
 mod coordination;
 mod copied_dirs;
+mod counters;
 mod crash;
 mod credentials;
 mod data_dir;

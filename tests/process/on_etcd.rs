@@ -1,6 +1,7 @@
 //! Runs the `mokv` commands for keys against etcd 3.7 and 3.4, directly and through etcd's gRPC
 //! proxy. `make archive` provides those programs.
 
+use std::assert_matches;
 use std::path::Path;
 use std::process::Command;
 
@@ -52,8 +53,13 @@ async fn use_keys(addr: &str, prefix: &str) {
     run("get @a").await.says(3, "no value");
     assert_eq!(run("set @a 1").await.ok(), "OK\n");
     assert_eq!(run("incr @a").await.ok(), "2\n");
+    run("incr @a --max 2").await.says(1, "adding 1 to 2 is out of bounds");
+    for line in ["incr @a --ttl 1h", "incr @a --idempotency-key id", "get @a --renew"] {
+        run(line).await.says(1, "only mökv has this operation");
+    }
     assert_eq!(run("get @a").await.ok(), "2");
     run("set @b 1 --ttl 1h").await.ok();
+    assert_matches!(run("ttl @b").await.ok().trim().parse(), Ok(3000..=3600));
     run("delete @b").await.ok();
     run("delete @b").await.says(0, "no such key");
 
@@ -78,6 +84,10 @@ async fn use_keys(addr: &str, prefix: &str) {
     run("check").await.ok();
 
     let client = Client::new([addr], Options::default()).expect("it is well formed");
+    let keys = (0..300).map(|number| format!("{prefix}{}", ["a", "b", "c"][number % 3]));
+    let values = client.get_many(keys).await.expect("it serves");
+    assert!(values.iter().map(Option::is_some).eq((0..300).map(|number| number % 3 == 0)));
+
     let put = client.set("other", "2").await.expect("it serves");
     let deleted = client.delete("other").await.expect("it serves");
     assert_eq!((deleted.revision, deleted.had_value), (put + 1, true));
