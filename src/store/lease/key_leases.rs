@@ -58,10 +58,10 @@ impl Store {
         self.last_created_lease = Some(id);
 
         // The id of a key lease states its revision, so if those ids are used up, the key gets an
-        // ordinary lease.
-        let has_own_id = Lease::created_at(id) == Some(at);
-        let kind = if has_own_id { LeaseKind::Key } else { LeaseKind::Ordinary };
-        leases.insert(Lease { spent_s, kind, ..Lease::new(id, ttl_s) });
+        // ordinary lease, which always starts with its whole TTL.
+        let ordinary = Lease::new(id, ttl_s);
+        let own = Lease { spent_s, kind: LeaseKind::Key, ..ordinary };
+        leases.insert(if Lease::created_at(id) == Some(at) { own } else { ordinary });
         id
     }
 

@@ -136,7 +136,7 @@ impl LeaseTable {
         let Some(id) = version.lease() else { return };
         let mut record = self.by_id.get_mut(id);
 
-        if let Some(LeaseEntry { keys, .. }) = &mut record
+        if let Some(LeaseEntry { keys, expires_ms, .. }) = &mut record
             && !matches!(keys, AttachedKeys::Ordinary(_))
             && Lease::created_at(id) <= Some(version.revision())
         {
@@ -148,6 +148,13 @@ impl LeaseTable {
             let own = keys.own().cloned();
             self.counts.change(keys, AttachedKeys::Ordinary(own.is_some().into()));
             self.keys.extend(own.map(|own| (id, Some(VersionByKey(own)))));
+
+            // A snapshot cannot record the spent seconds of an ordinary lease. If the lease kept
+            // them, it would expire at another tick on a member that has loaded one.
+            if *expires_ms > LAST_TIME_MS {
+                self.reschedule(id, RENEWED);
+                record = self.by_id.get_mut(id);
+            }
         }
 
         if self.keys.replace((id, Some(VersionByKey(version.clone())))).is_none()
