@@ -22,8 +22,7 @@ pub(super) struct ChunkedMap<K, V> {
 
 #[derive(Clone, Debug)]
 struct MapChunk<K, V> {
-    /// Above all keys of the previous chunk, and at most the first key of this one. The first chunk
-    /// also takes the keys below its start.
+    /// Above all keys of the previous chunk, and at most the first key of this one.
     start: K,
     entries: Arc<Vec<(K, V)>>,
 }
@@ -74,6 +73,9 @@ impl<K: Copy + Ord, V: Clone> ChunkedMap<K, V> {
             self.chunks.push_back(MapChunk { start: key, entries: Arc::default() });
         }
         self.len += 1;
+
+        // The first chunk takes the keys below its start, and the starts must stay sorted.
+        self.chunks[chunk].start = self.chunks[chunk].start.min(key);
 
         // Grow by a quarter, because doubling would leave too much of a large map unused.
         let entries = Arc::make_mut(&mut self.chunks[chunk].entries);
