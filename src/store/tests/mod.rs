@@ -2,7 +2,9 @@
 //! with those of a simple model.
 
 mod imported;
+mod key_leases;
 mod limits;
+mod numbers;
 mod pages;
 mod quotas;
 mod recovery;
@@ -19,7 +21,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
-use crate::types::PrefixQuota;
+use crate::proto::mokv::v1::AddRequest;
+use crate::types::{Lease, LeaseCommand, LeaseKind, PrefixQuota};
 
 fn latest_format_store() -> Store {
     let mut store = Store::new(1, 2);
@@ -39,9 +42,27 @@ fn delete_range(start: u8, end: u8) -> Command {
     let key = Bytes::from(vec![start]);
     let range_end = Bytes::from(vec![end]);
     let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-    let request = Some(Request::RequestDeleteRange(delete));
-    let success = vec![RequestOp { request }];
+    txn_of([Request::RequestDeleteRange(delete)])
+}
+
+/// Returns a transaction without compares.
+fn txn_of(operations: impl IntoIterator<Item = Request>) -> Command {
+    let success = operations.into_iter().map(|it| RequestOp { request: Some(it) }).collect();
     Command::Txn(Box::new(TxnRequest { success, ..TxnRequest::default() }))
+}
+
+fn add_op(key: &str, amount: i64, ttl: Option<i64>) -> Request {
+    Request::RequestAdd(AddRequest { key: key.to_owned().into(), amount, ttl })
+}
+
+/// Returns a put of `key` with the other fields of `options`.
+fn put_op(key: &str, options: PutRequest) -> Request {
+    Request::RequestPut(PutRequest { key: key.to_owned().into(), ..options })
+}
+
+/// Returns the lease of a key that exists.
+fn lease_of(store: &Store, key: &str) -> Option<Lease> {
+    store.lease(store.get(key.as_bytes()).expect("the key exists").lease()?)
 }
 
 fn all_at(store: &mut Store, revision: u64) -> Result<RangeResponse, StoreError> {
@@ -76,6 +97,7 @@ fn restored(store: &mut Store) -> Store {
     let mut view = store.open_snapshot(ReaderKind::Snapshot);
     loop {
         let page = store.next_page(&mut view, 20).expect("the view is open");
+        copy.load_leases(&page.leases);
         page.section.into_iter().for_each(|part| copy.load_section(part));
         copy.load(&messages(&page.versions, KeyValueContent::Full));
         if page.is_last {
