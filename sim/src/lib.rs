@@ -12,7 +12,7 @@
 //!              |── machines: a process each, disks that fail and corrupt         host, server, disk
 //!              |── network: links that break, datagrams that get lost            network, foreign_peer
 //!              |── clients: their requests and the responses                     workload, requests, rpc, history
-//!              |── sessions: watches, leases, locks, an administrator            sessions, keyring
+//!              |── sessions: watches, leases, locks, counters, an administrator  sessions, keyring
 //!              |── faults: crashes, partitions, pauses, lost volumes, rollouts   nemesis
 //!              |── invariants, after every event-loop iteration of a process     invariants, model
 //!              v

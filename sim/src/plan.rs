@@ -17,6 +17,7 @@
 //! - Clients decode the real responses. Some read slowly, stall or cancel their calls.
 //! - A third of the seeds have access control. Clients then call with tokens, certificates,
 //!   outdated or forged tokens, or no credential.
+//! - In a third of the seeds, clients use counters and keys with a TTL.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -502,6 +503,12 @@ impl RunPlan {
         self.seed % 4 == 3 && self.watchers + self.holders > 0
     }
 
+    /// Returns whether clients use the extensions of `mokv.v1.KV.Txn`. Two in three runs with lease
+    /// holders do. The runs without them keep an idle log.
+    pub(super) fn has_extensions(&self) -> bool {
+        self.holders > 0 && Prng::new(self.seed ^ 0x6578_7473).below(3) > 0
+    }
+
     /// Returns whether `fault` is enabled.
     #[must_use]
     pub fn has(&self, fault: FaultKind) -> bool {
@@ -540,6 +547,9 @@ impl fmt::Display for RunPlan {
         writeln!(f, "{} non-voters; priorities: {}", self.non_voters, self.has_priorities)?;
         writeln!(f, "{:?}", self.speeds)?;
 
+        if self.has_extensions() {
+            writeln!(f, "counters and keys with a TTL")?;
+        }
         if self.has(FaultKind::Upgrade) {
             writeln!(f, "upgrade, finished after {:?} ms", self.finalize_after_ms)?;
         }

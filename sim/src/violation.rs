@@ -70,8 +70,13 @@ pub enum CheckedProperty {
     /// A snapshot has exactly the keys and the history of its revisions, whatever is written and
     /// compacted while it is taken.
     Views,
-    /// A lease lives for its TTL after each renewal, and ends once it is abandoned.
+    /// A lease lives for its TTL after each renewal, and ends once it is abandoned. No key
+    /// expires earlier than its TTL after its put, and no key lease outlives the history of its key.
     Leases,
+    /// An up-to-date member has exactly the leases of the model, with their kinds and remaining times.
+    LeaseState,
+    /// A counter is the sum of its adds, however often a client repeats those that have a receipt.
+    Counters,
     /// A lock has one holder at a time, and passes to the next candidate. The server releases a
     /// lock if all lock calls of its holder ended without delivering the grant, and never withdraws
     /// a grant that was delivered.
@@ -140,6 +145,8 @@ impl CheckedProperty {
             CheckedProperty::Watches => "watches",
             CheckedProperty::Views => "views",
             CheckedProperty::Leases => "leases",
+            CheckedProperty::LeaseState => "state of leases",
+            CheckedProperty::Counters => "exact sums",
             CheckedProperty::Locks => "locks",
             CheckedProperty::Quotas => "quotas",
             CheckedProperty::Access => "access control",

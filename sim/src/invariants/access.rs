@@ -24,12 +24,12 @@ use bytes::Bytes;
 
 use super::coverage::{CoverageCounters, CoveragePoint};
 use crate::model::{AuthStateModel, NeededPermission, StoreModel, user_of};
-use crate::requests::is_generated;
+use crate::requests::marker_of;
 use crate::rpc::{SimCall, SimCredential};
 use crate::values::{decode, decode_key, lock_key};
 use crate::workload::SimRequestId;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
-use mokv::proto::etcdserverpb::{self as pb, AuthenticateRequest, TxnRequest};
+use mokv::proto::etcdserverpb::{self as pb, AuthenticateRequest};
 use mokv::proto::v3electionpb::CampaignRequest;
 use mokv::proto::v3lockpb::LockRequest;
 use mokv::service::{Error, Method, MethodMode, Request};
@@ -100,9 +100,12 @@ impl AccessChecker {
         let is_linearizable = match request {
             Request::Get(get) => !get.stale,
             Request::Range(range) | Request::RangeStream(range) => !range.serializable,
-            Request::Txn(txn) => is_read_only(txn),
+            Request::Txn(txn) | Request::ExtendedTxn(txn) => is_read_only(txn),
             Request::Authenticate(_) => has_leader,
-            Request::List(()) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => true,
+            Request::List(())
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases(_)
+            | Request::LeaseTtls(_) => true,
             _ => false,
         };
         let is_checked_at_response = is_linearizable
@@ -245,7 +248,9 @@ impl AccessChecker {
 
         // This check cannot decide two cases: permissions on the keys of a lease, and tokens whose
         // login is ambiguous.
-        let uses_leases = open.needs.iter().any(|need| matches!(need, NeededPermission::Lease(_)));
+        let uses_leases = open.needs.iter().any(|need| {
+            matches!(need, NeededPermission::Lease(_) | NeededPermission::LeaseOfKey(_))
+        });
         let is_undecidable = match error {
             AuthError::PermissionDenied => uses_leases,
             _ => login.is_some_and(|login| login.enabled_by.is_none()),
@@ -411,7 +416,7 @@ fn needs_of(request: &Request) -> Vec<NeededPermission> {
         }
         Request::Put(put) => NeededPermission::of_put(put),
         Request::DeleteRange(delete) => NeededPermission::of_delete(delete),
-        Request::Txn(txn) => NeededPermission::of_txn(txn),
+        Request::Txn(txn) | Request::ExtendedTxn(txn) => NeededPermission::of_txn(txn),
         Request::Lock(LockRequest { name, lease })
         | Request::Campaign(CampaignRequest { name, lease, .. }) => {
             let [start, end] = [b"/", b"0"].map(|last| [&name[..], last].concat());
@@ -426,6 +431,7 @@ fn needs_of(request: &Request) -> Vec<NeededPermission> {
         Request::LeaseRevoke(_)
         | Request::LeaseKeepAlive(_)
         | Request::LeaseTimeToLive(_)
+        | Request::LeaseTtls(_)
         | Request::LeaseLeases(_) => vec![NeededPermission::Lease(0)],
         Request::Authenticate(_) | Request::LeaseGrant(_) | Request::Watch(_) => Vec::new(),
         _ => vec![NeededPermission::Root],
@@ -439,7 +445,7 @@ fn request_fingerprint(request: &Request) -> Option<Bytes> {
     match request {
         Request::Set(set) => put_fingerprint(set.key.as_bytes(), &set.value),
         Request::Put(put) => put_fingerprint(&put.key, &put.value),
-        Request::Txn(txn) => txn_fingerprint(txn),
+        Request::Txn(txn) | Request::ExtendedTxn(txn) => marker_of(txn).cloned(),
         _ => None,
     }
 }
@@ -451,15 +457,11 @@ fn command_fingerprint(command: &Command) -> Option<Bytes> {
         Command::Set { key, value } | Command::SetAsUser { key, value, .. } => {
             put_fingerprint(key, value)
         }
-        Command::Txn(txn) => txn_fingerprint(txn),
+        Command::Txn(txn) => marker_of(txn).cloned(),
         _ => None,
     }
 }
 
 fn put_fingerprint(key: &[u8], value: &Bytes) -> Option<Bytes> {
     decode_key(key).map(|_| value.slice(..value.len().min(size_of::<u64>())))
-}
-
-fn txn_fingerprint(txn: &TxnRequest) -> Option<Bytes> {
-    is_generated(txn).then(|| txn.compare[0].key.clone())
 }

@@ -1,10 +1,11 @@
 //! The hooks that a simulated server calls for each client request and response. They feed the
-//! checks of responses, access control and locks.
+//! checks of responses, access control, locks and leases.
 
 use bytes::Bytes;
 
 use super::{ClusterRecords, InvariantChecker};
 use crate::history::{CallResult, ClientCall};
+use crate::requests::is_of_session;
 use crate::rpc::SimCall;
 use crate::violation::CheckedProperty;
 use crate::workload::SimRequestId;
@@ -40,11 +41,18 @@ impl InvariantChecker {
     }
 
     /// Records that a server received a request.
-    pub(crate) fn on_request<R>(&mut self, id: SimRequestId, rpc: &SimCall, replica: &Replica<R>) {
+    pub(crate) fn on_request<R>(
+        &mut self,
+        id: SimRequestId,
+        rpc: &SimCall,
+        replica: &Replica<R>,
+        now_us: u64,
+    ) {
         self.current.responses.on_request(id, self.current.state_machine.last());
         let has_leader = replica.raft().leadership().1.is_some();
         self.current.access.on_request(id, rpc, has_leader, &self.current.responses.model);
         self.current.locks.on_request(id, &rpc.request);
+        self.current.leases.on_request(&rpc.request, now_us);
     }
 
     /// Records that a server received another client message on an open stream.
@@ -138,6 +146,24 @@ impl InvariantChecker {
         let is_current =
             self.current.responses.check_linearizable_read(request, replica.status().applied);
         self.report_if_err(CheckedProperty::Responses, is_current);
+    }
+
+    /// Checks the response or the error of a call that is not in the history, if it is a session's
+    /// marked transaction.
+    pub(crate) fn check_session_result(
+        &mut self,
+        id: SimRequestId,
+        request: &Request,
+        result: Result<&Bytes, &Error>,
+    ) {
+        if matches!(request, Request::ExtendedTxn(txn) if is_of_session(txn)) {
+            let result = result.map(|message| vec![message.clone()]).map_err(Error::clone);
+            if let Err(detail) =
+                self.current.responses.check_result(id, ClientCall::Txn, request, result)
+            {
+                self.report(CheckedProperty::Responses, format!("call {}: {detail}", id.0));
+            }
+        }
     }
 
     /// Checks the result of a workload call, and converts it for the history.

@@ -33,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::foreign_peer::FOREIGN_PEER_ID;
 use super::model::StoreModel;
+use super::plan::{FaultKind, RunPlan};
 use super::violation::{CheckedProperty, PropertyViolation};
 use access::AccessChecker;
 use clusters::{ClusterOrigin, DirectoryId};
@@ -86,6 +87,8 @@ pub(super) struct InvariantChecker {
     /// Whether the wall clocks may be skewed. Revision bumps are derived from them, and then need
     /// not increase.
     has_clock_skew: bool,
+    /// True if monotonic clocks may run fast, which shortens leases in true time.
+    has_clock_drift: bool,
     /// The number of snapshots that servers have installed.
     pub(super) snapshot_install_count: u64,
     /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their
@@ -165,11 +168,14 @@ impl ClusterRecords {
 }
 
 impl InvariantChecker {
-    /// Creates the checker for a run. Dead voters may be removed as long as at least `min_voters`
-    /// voters remain.
-    pub(super) fn new(min_voters: Option<usize>, has_clock_skew: bool) -> InvariantChecker {
-        let mut checker =
-            InvariantChecker { min_voters, has_clock_skew, ..InvariantChecker::default() };
+    /// Creates the checker for a run.
+    pub(super) fn new(plan: &RunPlan) -> InvariantChecker {
+        let mut checker = InvariantChecker {
+            min_voters: plan.voter_floor(),
+            has_clock_skew: plan.has(FaultKind::Skew),
+            has_clock_drift: plan.has(FaultKind::Drift),
+            ..InvariantChecker::default()
+        };
         checker.expect_bootstrap();
         checker.current = std::mem::take(&mut checker.clusters[0]);
         checker
@@ -314,8 +320,11 @@ impl InvariantChecker {
         self.check_durable_before_apply(id, entry);
 
         if is_first {
-            let responses_result = self.current.responses.on_commit(entry);
-            self.report_if_err(CheckedProperty::Responses, responses_result);
+            for command in entry.commands().map_while(Result::ok) {
+                let responses_result = self.current.responses.on_commit(&command, &mut self.counts);
+                self.report_if_err(CheckedProperty::Responses, responses_result);
+                self.check_lease_events(&command, now_us);
+            }
 
             let rejected = std::mem::take(&mut self.current.responses.model.rejected);
             rejected.iter().for_each(|_| self.counts.add(CoveragePoint::RejectedCommand));
@@ -324,10 +333,6 @@ impl InvariantChecker {
             self.report_if_err(CheckedProperty::Access, access_result);
 
             self.check_withdrawals();
-            for lease in std::mem::take(&mut self.current.responses.model.expired) {
-                let in_time = self.current.leases.on_expired(lease, now_us);
-                self.report_if_err(CheckedProperty::Leases, in_time);
-            }
 
             // The follower that applies the entry may have another configuration than the leader
             // used to commit it, so accept the adjacent configurations too.
@@ -480,7 +485,7 @@ impl InvariantChecker {
     /// expired earlier.
     pub(super) fn on_lease_acknowledged(&mut self, lease: i64, until_us: u64) {
         self.select(self.active_cluster);
-        let in_time = self.current.leases.on_acknowledged(lease, until_us);
+        let in_time = self.current.leases.on_renewed(lease, until_us);
         self.report_if_err(CheckedProperty::Leases, in_time);
     }
 

@@ -10,19 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 
+use super::coverage::{CoverageCounters, CoveragePoint};
 use crate::history::{CallResult, ClientCall, WorkloadValue};
 use crate::model::{StoreModel, header};
-use crate::requests::is_generated;
+use crate::requests::{is_of_session, marker_of};
 use crate::values::{decode, decode_key, decode_only, decode_value};
 use crate::workload::SimRequestId;
 use mokv::proto::api;
+use mokv::proto::etcdserverpb::compare::TargetUnion;
+use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::proto::etcdserverpb::response_op::Response;
 use mokv::proto::etcdserverpb::{
     self as pb, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use mokv::service::{Error, PrefixQuotaError, Request, WriteOutcome};
 use mokv::store::{ApplyOutcome, CommandEffect, StoreError, is_read_only};
-use mokv::types::{Command, Entry, Index, Revision};
+use mokv::types::{Command, Index, Revision};
 
 /// The requests that servers received, and the results of all committed commands.
 #[derive(Clone, Debug, Default)]
@@ -51,33 +54,38 @@ impl ResponseChecker {
         ResponseChecker { model, ..ResponseChecker::default() }
     }
 
-    /// Applies the commands of a newly committed entry to the model. Call it once, when the first
-    /// server applies the entry. Fails if a write is applied twice.
-    pub(super) fn on_commit(&mut self, entry: &Entry) -> Result<(), String> {
-        for command in entry.commands().map_while(Result::ok) {
-            let before = self.model.revision();
-            let applied = self.model.apply(&command);
-            let command =
-                if let Command::AsUser(_, command) = command { *command } else { command };
-            match (&command, recorded_write(&command)) {
-                // A command that failed authorization does not count as applied: the member may
-                // propose it again with another user.
-                _ if matches!(applied.result, Err(StoreError::Auth(_))) => {}
-                (Command::Txn(request), _) if is_generated(request) => {
-                    if self.txns.insert(request.encode_to_vec(), applied).is_some() {
-                        return Err(format!("a transaction is applied twice: {request:?}"));
-                    }
+    /// Applies a newly committed command to the model. Call it once, when the first server applies
+    /// its entry. Fails if a write is applied twice.
+    pub(super) fn on_commit(
+        &mut self,
+        command: &Command,
+        counts: &mut CoverageCounters,
+    ) -> Result<(), String> {
+        let before = self.model.revision();
+        let applied = self.model.apply(command);
+        let revisions = (before.cast_unsigned() + 1..=applied.revision.0).map(Revision);
+        let command = if let Command::AsUser(_, command) = command { &**command } else { command };
+
+        match (command, recorded_write(command)) {
+            // A command that failed authorization does not count as applied: the member may propose
+            // it again with another user.
+            _ if matches!(applied.result, Err(StoreError::Auth(_))) => {}
+            (Command::Txn(request), _) if marker_of(request).is_some() => {
+                count_extensions(request, &applied, counts);
+                if is_of_session(request) {
+                    self.unrecorded_revisions.extend(revisions);
                 }
-                (_, Some(call @ ClientCall::Set { value, .. })) if !self.values.insert(value) => {
-                    return Err(format!("{call} is applied twice"));
+                if self.txns.insert(request.encode_to_vec(), applied).is_some() {
+                    return Err(format!("a transaction is applied twice: {request:?}"));
                 }
-                _ if self.model.revision() == before => {}
-                (_, Some(call)) => _ = self.changes.insert(applied.revision, call),
-                (Command::Upgrade(_), _) => self.upgrade_revision = Some(applied.revision),
-                _ => self
-                    .unrecorded_revisions
-                    .extend((before.cast_unsigned() + 1..=applied.revision.0).map(Revision)),
             }
+            (_, Some(call @ ClientCall::Set { value, .. })) if !self.values.insert(value) => {
+                return Err(format!("{call} is applied twice"));
+            }
+            _ if self.model.revision() == before => {}
+            (_, Some(call)) => _ = self.changes.insert(applied.revision, call),
+            (Command::Upgrade(_), _) => self.upgrade_revision = Some(applied.revision),
+            _ => self.unrecorded_revisions.extend(revisions),
         }
         Ok(())
     }
@@ -128,10 +136,12 @@ impl ResponseChecker {
         };
 
         match (request, result) {
-            (Request::Txn(txn), Ok(messages)) => {
+            (Request::Txn(txn) | Request::ExtendedTxn(txn), Ok(messages)) => {
                 self.check_txn(txn, Ok(decode_only(&messages)?), floor)
             }
-            (Request::Txn(txn), Err(error)) => self.check_txn(txn, Err(error), floor),
+            (Request::Txn(txn) | Request::ExtendedTxn(txn), Err(error)) => {
+                self.check_txn(txn, Err(error), floor)
+            }
             (Request::Range(range), Ok(messages)) => {
                 self.check_range(call, range, decode_only(&messages)?, floor)
             }
@@ -168,7 +178,9 @@ impl ResponseChecker {
             PrefixQuotaError::PrefixOnly(prefix) => prefix,
         };
         let expected = match request {
-            Request::Txn(txn) => self.txns.get(&txn.encode_to_vec()).map(|applied| &applied.result),
+            Request::Txn(txn) | Request::ExtendedTxn(txn) => {
+                self.txns.get(&txn.encode_to_vec()).map(|applied| &applied.result)
+            }
             _ => None,
         };
         match expected {
@@ -182,7 +194,9 @@ impl ResponseChecker {
     /// Checks a definite failure: a transaction that was committed must not be reported as failed.
     fn check_failure(&self, request: &Request, error: &Error) -> Result<CallResult, String> {
         match request {
-            Request::Txn(txn) if self.txns.contains_key(&txn.encode_to_vec()) => {
+            Request::Txn(txn) | Request::ExtendedTxn(txn)
+                if self.txns.contains_key(&txn.encode_to_vec()) =>
+            {
                 Err(format!("a committed transaction is reported as not done: {error:?}"))
             }
             _ => Ok(CallResult::NotDone),
@@ -298,6 +312,37 @@ fn recorded_write(command: &Command) -> Option<ClientCall> {
     }
 }
 
+/// Counts the extensions in the outermost compares and operations of a committed transaction.
+fn count_extensions(request: &TxnRequest, applied: &ApplyOutcome, counts: &mut CoverageCounters) {
+    let operations = match &applied.result {
+        Ok(CommandEffect::Txn(response)) if response.succeeded => &request.success,
+        Ok(_) => &request.failure,
+        Err(StoreError::NotANumber(_)) => return counts.add(CoveragePoint::NotANumber),
+        Err(StoreError::NumberOverflow(_)) => return counts.add(CoveragePoint::Overflow),
+        Err(_) => return,
+    };
+
+    for compare in &request.compare {
+        match (&compare.target_union, compare.range_end.is_empty()) {
+            (Some(TargetUnion::Number(_)), true) => counts.add(CoveragePoint::NumericCompare),
+            (Some(TargetUnion::Number(_)), false) => counts.add(CoveragePoint::NumericRangeCompare),
+            _ => {}
+        }
+    }
+    for operation in operations {
+        match &operation.request {
+            Some(Operation::RequestAdd(_)) => counts.add(CoveragePoint::Add),
+            Some(Operation::RequestPut(put)) if put.version.is_some() => {
+                counts.add(CoveragePoint::PutWithVersion);
+            }
+            Some(Operation::RequestPut(put)) if put.remaining_ttl.is_some() => {
+                counts.add(CoveragePoint::PutWithRemainingTtl);
+            }
+            _ => {}
+        }
+    }
+}
+
 fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.unwrap_or_default().revision
 }
@@ -306,9 +351,9 @@ fn revision_of(header: Option<ResponseHeader>) -> i64 {
 /// revision of that change.
 fn has_written(response: &TxnResponse) -> bool {
     response.responses.iter().any(|operation| match &operation.response {
-        Some(Response::ResponsePut(_)) => true,
+        Some(Response::ResponsePut(_) | Response::ResponseAdd(_)) => true,
         Some(Response::ResponseDeleteRange(deleted)) => deleted.deleted > 0,
         Some(Response::ResponseTxn(inner)) => has_written(inner),
-        Some(Response::ResponseRange(_)) | None => false,
+        Some(Response::ResponseRange(_) | Response::ResponseRenew(_)) | None => false,
     })
 }

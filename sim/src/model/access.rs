@@ -47,6 +47,8 @@ pub(crate) enum NeededPermission {
     /// Permission to write all keys that are attached to this lease. [`AuthStateModel::check`] has
     /// no access to the keys, and treats this as granted.
     Lease(i64),
+    /// Like [`NeededPermission::Lease`], for the lease that this key has, if any.
+    LeaseOfKey(Bytes),
 }
 
 impl Default for AuthVersions {
@@ -92,6 +94,13 @@ impl NeededPermission {
                 vec![NeededPermission::read(&range.key, &range.range_end)]
             }
             Some(Request::RequestPut(put)) => NeededPermission::of_put(put),
+            Some(Request::RequestAdd(add)) => {
+                vec![NeededPermission::write(&add.key, &[]), NeededPermission::read(&add.key, &[])]
+            }
+            Some(Request::RequestRenew(renew)) => vec![
+                NeededPermission::write(&renew.key, &[]),
+                NeededPermission::LeaseOfKey(renew.key.clone()),
+            ],
             Some(Request::RequestDeleteRange(delete)) => NeededPermission::of_delete(delete),
             Some(Request::RequestTxn(txn)) => NeededPermission::of_txn(txn),
             None => Vec::new(),
@@ -147,7 +156,7 @@ impl AuthStateModel {
         let is_met = |need: &NeededPermission| match need {
             NeededPermission::Root => false,
             NeededPermission::Keys(usage, key, end) => self.covers(user, *usage, key, end),
-            NeededPermission::Lease(_) => true,
+            NeededPermission::Lease(_) | NeededPermission::LeaseOfKey(_) => true,
         };
         let is_allowed = user.roles.contains(ROOT) || needs.iter().all(is_met);
         is_allowed.ok_or(AuthError::PermissionDenied)
@@ -244,11 +253,16 @@ impl StoreModel {
         if self.current_auth().enabled_by.is_none() {
             return Ok(());
         }
+        let of_lease = |id: i64| {
+            let keys = self.leased_keys(id, self.revision);
+            Vec::from_iter(keys.iter().map(|key| NeededPermission::write(key, &[])))
+        };
         let needs = NeededPermission::of_command(command).into_iter().flat_map(|need| match need {
-            NeededPermission::Lease(id) => {
-                let keys = self.leased_keys(id, self.revision);
-                keys.iter().map(|key| NeededPermission::write(key, &[])).collect()
-            }
+            NeededPermission::Lease(id) => of_lease(id),
+            NeededPermission::LeaseOfKey(key) => match self.get(&key, self.revision) {
+                Some(kv) if kv.lease != 0 => of_lease(kv.lease),
+                _ => Vec::new(),
+            },
             need => vec![need],
         });
         self.current_auth().check(user_of(command), &needs.collect::<Vec<_>>())

@@ -6,14 +6,16 @@
 
 mod access;
 mod claims;
+mod key_leases;
 mod leases;
+mod numbers;
 mod quotas;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mokv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use mokv::proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use mokv::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::response_op::Response;
@@ -25,10 +27,12 @@ use mokv::proto::etcdserverpb::{
 use mokv::proto::mvccpb::event::EventType;
 use mokv::proto::mvccpb::{Event, KeyValue};
 use mokv::store::{ApplyOutcome, CommandEffect, Store, StoreError, Version};
-use mokv::types::{Command, Entry, Lease, Revision};
+use mokv::types::{Command, Entry, Lease, Revision, StoreFormat};
 
 use self::access::AuthVersions;
 pub(super) use self::access::{AuthStateModel, NeededPermission, user_of};
+pub(super) use self::leases::LeaseEvent;
+pub(super) use self::numbers::number_of;
 pub(super) use self::quotas::charge;
 
 /// All keys and their history.
@@ -36,6 +40,10 @@ pub(super) use self::quotas::charge;
 pub(super) struct StoreModel {
     revision: i64,
     compacted: i64,
+    /// The highest revision that a command has compacted. A restore raises only `compacted`.
+    logged_compaction: i64,
+    /// The highest store format that a command has set.
+    format: StoreFormat,
     /// Whether the upgrade from the first store format, which kept no history, has been applied.
     is_upgraded: bool,
     /// The versions of each key, oldest first. A delete is recorded as a tombstone whose `version`
@@ -44,8 +52,10 @@ pub(super) struct StoreModel {
     /// All versions, in the order of their writes.
     changes: Vec<KeyValue>,
     pub(super) leases: BTreeMap<i64, Lease>,
-    /// The leases that have expired since the invariant checker last drained this list.
-    pub(super) expired: Vec<i64>,
+    /// The key for which each key lease was created.
+    lease_keys: BTreeMap<i64, Bytes>,
+    /// The changes of leases since the invariant checker last drained this list.
+    pub(super) lease_events: Vec<LeaseEvent>,
     claims: claims::ClaimModel,
     pub(super) quotas: quotas::QuotaModel,
     auth_versions: AuthVersions,
@@ -65,6 +75,10 @@ impl StoreModel {
 
     pub(super) fn compacted(&self) -> i64 {
         self.compacted
+    }
+
+    pub(super) fn format(&self) -> StoreFormat {
+        self.format
     }
 
     /// Drops the history before a revision, as a restore may.
@@ -125,7 +139,7 @@ impl StoreModel {
         for command in entries.iter().flat_map(|entry| entry.commands().map_while(Result::ok)) {
             self.apply(&command);
         }
-        (self.expired, self.rejected, self.withdrawn) = Default::default();
+        (self.lease_events, self.rejected, self.withdrawn) = Default::default();
     }
 
     /// Returns whether the store has been upgraded from its first format, and therefore keeps old
@@ -180,7 +194,11 @@ impl StoreModel {
         }
         let expected = self.execute(request, at);
         (self.revision, self.compacted) = present;
+
+        // The store reports either the first error, or that of a number, depending on the size of
+        // the transaction.
         expected == *result
+            || self.check_numbers(request, at).is_err_and(|error| *result == Err(error))
     }
 
     /// Applies a command, and returns the expected result.
@@ -241,7 +259,8 @@ impl StoreModel {
             Command::Claim(claim) => self.claim(claim),
             Command::Withdraw(withdrawal) => Ok(self.withdraw(withdrawal)),
             Command::Compact(Revision(at)) => self.compact(at.cast_signed()),
-            Command::Upgrade(_) => {
+            Command::Upgrade(format) => {
+                self.format = self.format.max(*format);
                 if !self.is_upgraded {
                     self.revision += 1;
                     self.compacted = if self.revision == 1 { 0 } else { self.revision };
@@ -273,11 +292,12 @@ impl StoreModel {
     }
 
     fn compact(&mut self, at: i64) -> Result<CommandEffect, StoreError> {
-        if at <= self.compacted {
-            return Err(StoreError::Compacted);
-        }
         if at > self.revision {
             return Err(StoreError::FutureRevision);
+        }
+        self.drop_orphans(at);
+        if at <= self.compacted {
+            return Err(StoreError::Compacted);
         }
         self.compacted = at;
         Ok(CommandEffect::Unchanged)
@@ -293,13 +313,18 @@ impl StoreModel {
         let PutRequest { key, value, lease, ignore_value, ignore_lease, .. } = request;
         let before = self.get(key, i64::MAX).cloned();
         let kept = before.clone().filter(|_| self.is_upgraded).unwrap_or_default();
+        let lease = match request.ttl {
+            Some(ttl) => self.start_ttl(request, ttl, kept.lease),
+            None if *ignore_lease => kept.lease,
+            None => *lease,
+        };
         let after = KeyValue {
             key: key.clone(),
             create_revision: if kept.version > 0 { kept.create_revision } else { self.revision },
             mod_revision: self.revision,
-            version: kept.version + 1,
+            version: request.version.unwrap_or(kept.version + 1),
             value: if *ignore_value { kept.value } else { value.clone() },
-            lease: if *ignore_lease { kept.lease } else { *lease },
+            lease,
         };
         self.record(after);
         before
@@ -317,6 +342,7 @@ impl StoreModel {
 
     fn record(&mut self, version: KeyValue) {
         self.claims.clear(&version.key);
+        self.move_key_between_leases(&version);
         self.keys.entry(version.key.clone()).or_default().push(version.clone());
         self.changes.push(version);
     }
@@ -378,11 +404,17 @@ impl StoreModel {
     fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
         let before = self.revision;
         let changes = self.changes.len();
-        let response = self.execute(request, before);
+        let leases = self.leases.clone();
+        let lease_events = self.lease_events.len();
+
+        let response =
+            self.check_numbers(request, before).and_then(|()| self.execute(request, before));
         let fits = self.check_quotas(before);
         let response = response.and_then(|response| fits.map(|()| response));
         if response.is_err() {
             self.revision = before;
+            self.leases = leases;
+            self.lease_events.truncate(lease_events);
             for undone in self.changes.drain(changes..) {
                 self.keys.entry(undone.key).or_default().pop();
             }
@@ -393,8 +425,7 @@ impl StoreModel {
     /// Executes a transaction that began at revision `before`.
     fn execute(&mut self, request: &TxnRequest, before: i64) -> Result<TxnResponse, StoreError> {
         let next = before + 1;
-        let succeeded =
-            request.compare.iter().all(|compare| self.evaluate_compare(compare, before));
+        let succeeded = self.evaluate_compares(request, before)?;
         let operations = if succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::new();
         for operation in operations {
@@ -440,6 +471,8 @@ impl StoreModel {
                         prev_kvs: if delete.prev_kv { deleted_kvs } else { Vec::new() },
                     })
                 }
+                Request::RequestAdd(add) => Response::ResponseAdd(self.add(add, before)?),
+                Request::RequestRenew(renew) => Response::ResponseRenew(self.renew_key(renew)),
                 Request::RequestTxn(txn) => Response::ResponseTxn(self.execute(txn, before)?),
             };
             responses.push(ResponseOp { response: Some(response) });
@@ -447,14 +480,19 @@ impl StoreModel {
         Ok(TxnResponse { header: header(0), succeeded, responses })
     }
 
-    /// Evaluates `compare` against the keys at revision `at`.
-    fn evaluate_compare(&self, compare: &Compare, at: i64) -> bool {
-        let found = self.keys_in_range(&compare.key, &compare.range_end, at);
-        if found.is_empty() {
-            return compare.target() != CompareTarget::Value
-                && matches(compare, &KeyValue::default());
+    /// Evaluates the compares of a transaction against the keys at revision `at`, up to the first
+    /// key for which one is false.
+    fn evaluate_compares(&self, request: &TxnRequest, at: i64) -> Result<bool, StoreError> {
+        for compare in &request.compare {
+            let found = self.keys_in_range(&compare.key, &compare.range_end, at);
+            let missing = found.is_empty().then_some(None);
+            for kv in found.iter().map(Some).chain(missing) {
+                if !matches(compare, kv)? {
+                    return Ok(false);
+                }
+            }
         }
-        found.iter().all(|kv| matches(compare, kv))
+        Ok(true)
     }
 }
 
@@ -466,20 +504,25 @@ fn is_in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     }
 }
 
-fn matches(compare: &Compare, found: &KeyValue) -> bool {
+/// Evaluates a compare against one key, which is `None` if it is missing.
+fn matches(compare: &Compare, kv: Option<&KeyValue>) -> Result<bool, StoreError> {
+    let missing = KeyValue::default();
+    let found = kv.unwrap_or(&missing);
     let order = match compare.target_union.as_ref().expect("each compare has a value") {
         TargetUnion::Version(expected) => found.version.cmp(expected),
         TargetUnion::CreateRevision(expected) => found.create_revision.cmp(expected),
         TargetUnion::ModRevision(expected) => found.mod_revision.cmp(expected),
         TargetUnion::Lease(expected) => found.lease.cmp(expected),
+        TargetUnion::Value(_) if kv.is_none() => return Ok(false),
         TargetUnion::Value(expected) => found.value.cmp(expected),
+        TargetUnion::Number(expected) => kv.map_or(Ok(0), number_of)?.cmp(expected),
     };
-    match compare.result() {
+    Ok(match compare.result() {
         CompareResult::Equal => order.is_eq(),
         CompareResult::NotEqual => order.is_ne(),
         CompareResult::Greater => order.is_gt(),
         CompareResult::Less => order.is_lt(),
-    }
+    })
 }
 
 /// Returns a response header with only the revision set.

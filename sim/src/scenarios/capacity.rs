@@ -5,6 +5,7 @@ use std::assert_matches;
 
 use super::cluster::TestCluster;
 use crate::history::{CallResult, ClientCall, WorkloadKey};
+use crate::requests::txn_of;
 use mokv::proto::etcdserverpb as pb;
 use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::replica::CapacityAlarms;
@@ -215,10 +216,14 @@ fn with_long_history(size: usize, log_bytes: usize) -> TestCluster {
         plan.snapshot_log_bytes = log_bytes as u64;
     })
     .settle();
+    write_long_history(&mut cluster);
+    cluster
+}
+
+fn write_long_history(cluster: &mut TestCluster) {
     cluster.world.workload.set_value_bytes(5 * VALUE_BYTES);
     (0..125).for_each(|number| _ = cluster.write(0, number % 3));
     cluster.run_for(5 * REPORT_MS);
-    cluster
 }
 
 /// Restarts a member with the memory limit `limit`. Returns the peak size of its store, sampled
@@ -245,6 +250,21 @@ fn a_sole_voter_keeps_a_lowered_limit_while_it_loads_a_snapshot_or_a_log() {
         let store = cluster.replica(0).store();
         assert!(store.compacted() >= compacted && store.state_hash() == hash);
     }
+}
+
+/// The compaction that the voter logs after its replay finds the revision compacted already.
+#[test]
+fn a_sole_voter_drops_an_orphaned_lease_with_the_history_of_its_key() {
+    let mut cluster = with_long_history(1, 8 * MEMORY_BYTES);
+    let put = pb::PutRequest { key: "f".into(), ttl: Some(3_600), ..Default::default() };
+    cluster.call(0, Request::ExtendedTxn(txn_of([Operation::RequestPut(put)])));
+    let delete = pb::DeleteRangeRequest { key: "f".into(), ..Default::default() };
+    cluster.call(0, Request::DeleteRange(delete));
+    write_long_history(&mut cluster);
+    assert_eq!(cluster.replica(0).store().lease_count(), 1);
+
+    peak_of_restart(&mut cluster, 0, Some(MEMORY_BYTES));
+    assert_eq!(cluster.replica(0).store().lease_count(), 0);
 }
 
 #[test]

@@ -73,6 +73,10 @@ impl SimOpenCall {
             _ => Vec::new(),
         };
         ctx.invariants.on_response(request, &self.rpc, &messages, self.buffer.is_empty());
+        for message in &messages {
+            ctx.invariants.check_session_result(request, &self.rpc.request, Ok(message));
+        }
+
         let reply = |message| ProcessAction::Reply { request, reply: CallEvent::Message(message) };
         ctx.actions.extend(messages.into_iter().map(reply));
     }
@@ -131,7 +135,7 @@ impl SimServer {
         let id = CallId { executor, slot, generation: request.0 as u32 };
 
         ctx.log(|| format!("opens call {}: {:?}", request.0, rpc.request.method()), self.id);
-        ctx.invariants.on_request(request, &rpc, self.service.replica());
+        ctx.invariants.on_request(request, &rpc, self.service.replica(), ctx.now_us);
         if let Some(timeout_ms) = rpc.head.timeout_ms {
             ctx.actions.push(ProcessAction::Schedule {
                 after_us: timeout_ms * 1_000,
@@ -163,7 +167,8 @@ impl SimServer {
         if ctx.invariants.on_join(self.id, cluster) {
             ctx.invariants.begin_iteration(self.id, self.service.replica());
             for (id, open) in &self.calls {
-                ctx.invariants.on_request(request_of(*id), &open.rpc, self.service.replica());
+                let replica = self.service.replica();
+                ctx.invariants.on_request(request_of(*id), &open.rpc, replica, ctx.now_us);
             }
         }
     }
@@ -383,7 +388,12 @@ impl SimServer {
                 );
                 ProcessAction::Respond { request, result: call_result }
             }
-            None => ProcessAction::Reply { request, reply: CallEvent::End(result) },
+            None => {
+                if let Err(error) = &result {
+                    ctx.invariants.check_session_result(request, &open.rpc.request, Err(error));
+                }
+                ProcessAction::Reply { request, reply: CallEvent::End(result) }
+            }
         });
     }
 }

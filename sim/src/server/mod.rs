@@ -14,6 +14,7 @@
 mod actions;
 mod calls;
 mod corruption;
+mod leases;
 mod quotas;
 mod shards;
 mod trace_lines;
@@ -38,7 +39,7 @@ use mokv::replica::{self, DiskQueue, RemovalMode, Replica, ReplicaResponse};
 use mokv::service::{self, AuthJob, CallId, ClientLimits, ClientService, ExecutorLayout, Request};
 use mokv::storage::DiskOp;
 use mokv::store::Version;
-use mokv::types::{ClusterId, MemberChange, NodeId, Revision};
+use mokv::types::{ClusterId, Index, MemberChange, NodeId, Revision};
 
 /// The most time slices that long-running calls get before the process handles other inputs.
 const MAX_TIME_SLICES: u64 = 8;
@@ -218,6 +219,8 @@ pub(super) struct SimServer {
     is_comparison_due: bool,
     /// The revision and the number of quotas when the usage of the prefix quotas was last checked.
     quotas_checked_at: Option<(Revision, usize)>,
+    /// The log index at which the leases were last checked.
+    leases_checked_at: Index,
     calls: BTreeMap<CallId, SimOpenCall>,
     /// True while long-running calls get no time slices. [`ProcessInput::ResumeWork`] ends the
     /// pause.
@@ -279,6 +282,8 @@ impl SimServer {
             workers: SimWorkers::new(layout, limits, plan.faults.is_empty()),
             is_comparison_due: false,
             quotas_checked_at: None,
+            // The first entry may be a restored snapshot, which has a check of its own.
+            leases_checked_at: Index(1),
             calls: BTreeMap::new(),
             is_work_paused: false,
             is_observed: limits.audit_enabled,
@@ -341,6 +346,7 @@ impl SimServer {
 
         ctx.work += self.service.replica().store().work() - work_before;
         self.check_quota_usage(ctx);
+        self.check_leases(ctx);
         if !self.service.has_withdrawals() {
             ctx.invariants.on_withdrawals_logged(self.id);
         }

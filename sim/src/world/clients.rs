@@ -2,11 +2,14 @@
 
 use super::{SimWorld, WorldEvent};
 use crate::history::{CallResult, ClientCall, OperationId, WorkloadKey};
+use crate::invariants::CoveragePoint;
+use crate::plan::FaultKind;
 use crate::requests::RequestGenerator;
 use crate::rpc::{CallEvent, SimCall};
 use crate::server::ProcessInput;
 use crate::workload::{ClientStep, OutgoingRequest, SimRequestId};
 use mokv::service::{Error, Request};
+use mokv::types::StoreFormat;
 
 /// The number of different client IP addresses. Clients with the same address share their budgets
 /// in a server.
@@ -70,6 +73,13 @@ impl SimWorld {
         let OutgoingRequest { request, call, value_bytes, host } = sent;
         self.counters.requests += 1;
         let message = self.request_generator(request.0, value_bytes).request(call);
+        if matches!(message, Request::ExtendedTxn(_))
+            && self.plan.has(FaultKind::Upgrade)
+            && self.invariants.model().format() >= StoreFormat::EXTENDED_TXNS
+        {
+            self.invariants.counts.add(CoveragePoint::ExtensionAfterUpgrade);
+        }
+
         let rpc = SimCall {
             history_call: Some(call),
             ..SimCall::new((request.0 % CLIENT_ADDRESS_COUNT) as u8, message)
@@ -150,7 +160,9 @@ impl SimWorld {
     }
 
     pub(crate) fn request_generator(&self, number: u64, value_bytes: usize) -> RequestGenerator {
-        RequestGenerator::new(self.plan.seed, number, self.invariants.model(), value_bytes)
+        let model = self.invariants.model();
+        let generator = RequestGenerator::new(self.plan.seed, number, model, value_bytes);
+        if self.plan.has_extensions() { generator.with_extensions(model) } else { generator }
     }
 
     /// Drops an input for a machine whose server is not running. If the input opens a call, the

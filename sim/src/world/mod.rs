@@ -244,10 +244,7 @@ impl SimWorld {
             network: SimNetwork::new(&plan),
             workload: ClientWorkload::new(&plan, START_US),
             sessions: SessionSet::new(sessions, plan.users),
-            invariants: InvariantChecker::new(
-                plan.voter_floor(),
-                plan.faults.contains(&FaultKind::Skew),
-            ),
+            invariants: InvariantChecker::new(&plan),
             invariants_of_copies: None,
             trace,
             counters: RunCounters::default(),

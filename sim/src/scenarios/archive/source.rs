@@ -114,9 +114,7 @@ impl SourceHistory {
             Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(self.compacted) });
         let parts = [
             SnapshotPart::Header { cluster: ClusterId(self.cluster), meta, compacted, keys: 0 },
-            SnapshotPart::Leases(
-                LEASES.map(|(id, ttl_s)| Lease { id, ttl_s, left_ms: None }).into(),
-            ),
+            SnapshotPart::Leases(LEASES.map(|(id, ttl_s)| Lease::new(id, ttl_s)).into()),
             SnapshotPart::Items(items),
             SnapshotPart::Footer,
         ];

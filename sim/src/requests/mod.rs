@@ -3,6 +3,11 @@
 //! Transactions write only their own keys (`t0`, `t1`, ...), so that the history of the plain keys
 //! (`k0`, `k1`, ...) stays simple to check. Transactions read all keys, at the current and at
 //! earlier revisions. Many are rejected, and those errors are checked too.
+//!
+//! A transaction begins with a *marker*: a compare that is always true, because its key never exists.
+//! That key is unique, so the checks can find the transaction's result and its caller.
+
+mod extensions;
 
 use bytes::Bytes;
 use mokv::prng::Prng;
@@ -16,15 +21,17 @@ use mokv::proto::etcdserverpb::{
 use mokv::service;
 use mokv::store::{TxnLimits, check_txn, has_filters, is_by_key};
 
+pub(super) use self::extensions::{branch_of, txn_of};
 use crate::history::{ClientCall, WorkloadKey};
 use crate::model::StoreModel;
 use crate::values::encode_value;
 
 /// The number of keys that transactions write: `t0`, `t1` and so on.
 const TXN_KEY_COUNT: u64 = 12;
-/// The prefix of the key in the first compare of each generated transaction. It distinguishes them
-/// from transactions that the service builds.
+/// The prefix of the keys of all markers.
 const MARKER_PREFIX: &str = "request";
+/// The prefix of the markers of sessions, whose transactions are not in the client history.
+const SESSION_MARKER_PREFIX: &str = "request of a session";
 
 /// Generates random requests for one call, deterministically from the seed and the call's number.
 #[derive(Debug)]
@@ -41,11 +48,34 @@ pub(super) struct RequestGenerator {
     /// True if the request may name only single keys and no ranges. Only such a transaction can
     /// join a worker's group of writes.
     has_only_single_keys: bool,
+    /// True if transactions may use the extensions of `mokv.v1.KV.Txn`.
+    has_extensions: bool,
 }
 
-/// Returns whether a transaction comes from this generator, and was not built by the service.
-pub(super) fn is_generated(request: &TxnRequest) -> bool {
-    request.compare.first().is_some_and(|first| first.key.starts_with(MARKER_PREFIX.as_bytes()))
+/// Returns the key of a transaction's marker. Transactions that the service builds have none.
+pub(super) fn marker_of(request: &TxnRequest) -> Option<&Bytes> {
+    let key = &request.compare.first()?.key;
+    key.starts_with(MARKER_PREFIX.as_bytes()).then_some(key)
+}
+
+/// Returns whether a transaction has the marker of a session.
+pub(super) fn is_of_session(request: &TxnRequest) -> bool {
+    marker_of(request).is_some_and(|key| key.starts_with(SESSION_MARKER_PREFIX.as_bytes()))
+}
+
+/// Returns the request for a session's transaction, with a marker that `number` makes unique.
+pub(super) fn session_request(txn: TxnRequest, number: u64) -> service::Request {
+    service::Request::ExtendedTxn(with_marker(txn, SESSION_MARKER_PREFIX, number))
+}
+
+fn with_marker(mut txn: TxnRequest, prefix: &str, number: u64) -> TxnRequest {
+    let marker = Compare {
+        key: format!("{prefix} {number}").into(),
+        target_union: Some(TargetUnion::Version(0)),
+        ..Compare::default()
+    };
+    txn.compare.insert(0, marker);
+    txn
 }
 
 impl RequestGenerator {
@@ -64,6 +94,7 @@ impl RequestGenerator {
             lease,
             value_bytes,
             has_only_single_keys: false,
+            has_extensions: false,
         }
     }
 
@@ -136,21 +167,20 @@ impl RequestGenerator {
             });
         }
 
+        let txn = with_marker(self.valid_txn(), MARKER_PREFIX, self.request_id);
+        if self.has_extensions {
+            service::Request::ExtendedTxn(txn)
+        } else {
+            service::Request::Txn(txn)
+        }
+    }
+
+    fn valid_txn(&mut self) -> TxnRequest {
         self.has_only_single_keys = self.prng.below(2) == 0;
         loop {
-            let mut request = self.txn(2);
-            // This compare is always true, because its key never exists. It makes the command
-            // unique.
-            request.compare.insert(
-                0,
-                Compare {
-                    key: Bytes::from(format!("{MARKER_PREFIX} {}", self.request_id)),
-                    target_union: Some(TargetUnion::Version(0)),
-                    ..Compare::default()
-                },
-            );
+            let request = self.txn(2);
             if check_txn(&request, TxnLimits::DEFAULT).is_ok() {
-                return service::Request::Txn(request);
+                return request;
             }
         }
     }
@@ -223,6 +253,10 @@ impl RequestGenerator {
     }
 
     fn operation(&mut self, depth: u32) -> Request {
+        if self.has_extensions && self.prng.below(3) == 0 {
+            return self.extension();
+        }
+
         match self.prng.below(8) {
             0 if depth > 0 => Request::RequestTxn(self.txn(depth - 1)),
             0..2 => Request::RequestRange(self.range()),
@@ -247,12 +281,17 @@ impl RequestGenerator {
                     prev_kv: self.prng.below(4) == 0,
                     ignore_value,
                     ignore_lease: lease == 0 && self.prng.below(16) == 0,
+                    ..PutRequest::default()
                 })
             }
         }
     }
 
     fn compare(&mut self) -> Compare {
+        if self.has_extensions && self.prng.below(2) == 0 {
+            return self.numeric_compare();
+        }
+
         let (key, range_end) = self.bounds(b"t");
         let (target, target_union) = match self.prng.below(5) {
             0 => (0, TargetUnion::Version(self.prng.below(3) as i64)),
