@@ -10,6 +10,7 @@
                     [tests :as tests]]
             [jepsen.os.debian :as debian]
             [jepsen.mokv [append :as append]
+                         [counter :as counter]
                          [db :as db]
                          [list :as list]
                          [lock :as lock]
@@ -35,7 +36,9 @@
    :txn      txn/workload
    :append   append/workload
    :watch    watch/workload
-   :lock     lock/workload})
+   :lock     lock/workload
+   :counter  counter/workload
+   :receipts counter/receipts-workload})
 
 (def faults (map :name nemesis/faults))
 

@@ -1,7 +1,7 @@
 (ns jepsen.mokv.client
   "Calls one member over gRPC.
 
-  proto/kv.proto, proto/etcd/*.proto and proto/mokv/v1/admin.proto describe the calls. Their messages
+  proto/kv.proto, proto/etcd/*.proto and proto/mokv/v1/*.proto describe the calls. Their messages
   are small, so this file reads and writes the fields by number, and nothing has to be generated."
   (:require [clojure.string :as str]
             [clojure.tools.logging :refer [info]])
@@ -158,13 +158,18 @@
 (defn- call [channel name request]
   (as-user channel #(unary % name request)))
 
+(defn- prefix-end
+  "Returns the first key after all that begin with `prefix`."
+  [prefix]
+  (str (subs prefix 0 (dec (count prefix))) (char (inc (int (last prefix))))))
+
 (defn- permission
   "Returns the message of a permission for all keys that begin with `prefix`."
   [[type prefix]]
   (merge {1 ({:read 0, :write 1, :read-write 2} type)}
          (if (empty? prefix)
            {2 "\0", 3 "\0"}
-           {2 prefix, 3 (str (subs prefix 0 (dec (count prefix))) (char (inc (int (last prefix)))))})))
+           {2 prefix, 3 (prefix-end prefix)})))
 
 (defn user-requests
   "Returns the methods and requests that add a user, and a role of that name with `permissions`. Each is
@@ -221,6 +226,12 @@
        (filter #(str/starts-with? (first %) prefix))
        (into {})))
 
+(defn fetch-range
+  "Returns a map of all keys that begin with `prefix` to their values. Unlike `fetch-all`, it reads no other keys."
+  [channel prefix]
+  (into {} (for [pair (messages (call channel "etcdserverpb.KV/Range" {1 prefix, 2 (prefix-end prefix)}) 2)]
+             [(text pair 1) (text pair 5)])))
+
 (defn- txn [channel request]
   (call channel "etcdserverpb.KV/Txn" request))
 
@@ -267,6 +278,20 @@
   "Writes `values`, a map of keys, if `key` has existed since `revision`. Returns whether it has."
   [channel key revision values]
   (put-if! channel [{2 compare-creation, 3 key, 5 revision}] values))
+
+(defn add!
+  "Adds `amount` to the number in a key, writes the map `values` in the same transaction, and returns the sum.
+
+  With a `receipt`, which has a `:key` and a `:ttl-s`, the transaction also creates that key. If the key exists
+  already, it changes nothing, and the result is nil."
+  [channel key amount values receipt]
+  (let [add      {100 {1 key, 2 (CodedOutputStream/encodeZigZag64 amount)}}
+        request  (cond-> {2 (into [add] (puts values))}
+                   receipt (-> (assoc 1 {2 compare-creation, 3 (:key receipt), 5 0})
+                               (update 2 conj {2 {1 (:key receipt), 100 (:ttl-s receipt)}})))
+        response (call channel "mokv.v1.KV/Txn" request)]
+    (when-let [added (first (messages response 3))]
+      (CodedInputStream/decodeZigZag64 (number (first (messages added 100)) 2)))))
 
 (defn grant!
   "Returns the id of a new lease."
