@@ -70,10 +70,11 @@ pub enum CheckedProperty {
     /// A snapshot has exactly the keys and the history of its revisions, whatever is written and
     /// compacted while it is taken.
     Views,
-    /// A lease lives for its TTL after each renewal, and ends once it is abandoned. No key
-    /// expires earlier than its TTL after its put, and no key lease outlives the history of its key.
+    /// A lease lives for its TTL after each renewal, and ends once it is abandoned. No key expires
+    /// earlier than its TTL after its put, and no key lease outlives the history of its key.
     Leases,
-    /// An up-to-date member has exactly the leases of the model, with their kinds and remaining times.
+    /// An up-to-date member has exactly the leases of the model, with their kinds and remaining
+    /// times.
     LeaseState,
     /// A counter is the sum of its adds, however often a client repeats those that have a receipt.
     Counters,

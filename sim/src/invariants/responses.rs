@@ -44,9 +44,9 @@ pub(super) struct ResponseChecker {
     /// The other revisions that no operation in the history accounts for, such as those of leases
     /// and locks.
     pub(super) unrecorded_revisions: Vec<Revision>,
-    /// The expected result of each committed transaction, keyed by its encoded request. Clients
-    /// send each transaction once.
-    txns: BTreeMap<Vec<u8>, ApplyOutcome>,
+    /// The expected results of each committed transaction, keyed by its encoded request. Clients
+    /// send each transaction once, but a member may repeat one that only renews and reads keys.
+    txns: BTreeMap<Vec<u8>, Vec<ApplyOutcome>>,
 }
 
 impl ResponseChecker {
@@ -75,7 +75,9 @@ impl ResponseChecker {
                 if is_of_session(request) {
                     self.unrecorded_revisions.extend(revisions);
                 }
-                if self.txns.insert(request.encode_to_vec(), applied).is_some() {
+                let outcomes = self.txns.entry(request.encode_to_vec()).or_default();
+                outcomes.push(applied);
+                if outcomes.len() > 1 && may_change_keys(request) {
                     return Err(format!("a transaction is applied twice: {request:?}"));
                 }
             }
@@ -178,12 +180,10 @@ impl ResponseChecker {
             PrefixQuotaError::PrefixOnly(prefix) => prefix,
         };
         let expected = match request {
-            Request::Txn(txn) | Request::ExtendedTxn(txn) => {
-                self.txns.get(&txn.encode_to_vec()).map(|applied| &applied.result)
-            }
+            Request::Txn(txn) | Request::ExtendedTxn(txn) => self.outcomes_of(txn).first(),
             _ => None,
         };
-        match expected {
+        match expected.map(|applied| &applied.result) {
             Some(Err(error @ StoreError::PrefixQuotaExceeded(quota))) if quota.prefix == prefix => {
                 Ok(error.clone())
             }
@@ -195,12 +195,16 @@ impl ResponseChecker {
     fn check_failure(&self, request: &Request, error: &Error) -> Result<CallResult, String> {
         match request {
             Request::Txn(txn) | Request::ExtendedTxn(txn)
-                if self.txns.contains_key(&txn.encode_to_vec()) =>
+                if may_change_keys(txn) && !self.outcomes_of(txn).is_empty() =>
             {
                 Err(format!("a committed transaction is reported as not done: {error:?}"))
             }
             _ => Ok(CallResult::NotDone),
         }
+    }
+
+    fn outcomes_of(&self, txn: &TxnRequest) -> &[ApplyOutcome] {
+        self.txns.get(&txn.encode_to_vec()).map_or(&[][..], Vec::as_slice)
     }
 
     /// Checks the response to a range read. `floor` is the revision that was committed when the
@@ -255,10 +259,11 @@ impl ResponseChecker {
         }
 
         let result = result.map(|response| CommandEffect::Txn(Box::new(response)));
-        let expected = self.txns.get(&request.encode_to_vec());
-        if !expected.is_some_and(|applied| {
-            applied.result == result && fits(applied.revision.0.cast_signed())
-        }) {
+        let expected = self.outcomes_of(request);
+        if !expected
+            .iter()
+            .any(|applied| applied.result == result && fits(applied.revision.0.cast_signed()))
+        {
             return Err(format!("{request:?} returns {result:?} at {at:?}, not {expected:?}"));
         }
         Ok(written
@@ -310,6 +315,15 @@ fn recorded_write(command: &Command) -> Option<ClientCall> {
         Command::Delete { key } => Some(ClientCall::Delete { key: decode_key(key)? }),
         _ => None,
     }
+}
+
+/// Returns whether any branch of a transaction has a put, an add or a delete.
+fn may_change_keys(request: &TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
+        Some(Operation::RequestTxn(txn)) => may_change_keys(txn),
+        Some(Operation::RequestRange(_) | Operation::RequestRenew(_)) | None => false,
+        Some(_) => true,
+    })
 }
 
 /// Counts the extensions in the outermost compares and operations of a committed transaction.

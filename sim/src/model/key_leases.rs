@@ -18,12 +18,12 @@ impl StoreModel {
         of_keys.map(|lease| (*lease, &self.lease_keys[&lease.id]))
     }
 
-    /// Returns whether a key has lease `id`, or had it at a revision that no logged compaction has
-    /// removed. It consults only the keys, and not the kind of the lease.
+    /// Returns whether a key has lease `id`, or had it at a revision that is not compacted. It
+    /// consults only the keys, and not the kind of the lease.
     pub(crate) fn is_lease_in_history(&self, id: i64) -> bool {
         let Some(last) = self.changes.iter().rfind(|kv| kv.lease == id) else { return false };
         let later = self.keys[&last.key].iter().rev().take_while(|kv| kv.lease != id);
-        later.last().is_none_or(|replacement| replacement.mod_revision > self.logged_compaction)
+        later.last().is_none_or(|replacement| replacement.mod_revision > self.compacted)
     }
 
     /// Starts the TTL of a put at the current revision, and returns the lease for its key.
@@ -93,9 +93,10 @@ impl StoreModel {
         }
     }
 
-    /// Drops the leases that lost their keys up to revision `at`, which a command has compacted.
-    pub(super) fn drop_orphans(&mut self, at: i64) {
-        self.logged_compaction = self.logged_compaction.max(at);
+    /// Drops the leases that lost their keys up to the compacted revision. The model never compacts
+    /// ahead of the log, so a command that finds its revision compacted has none left to drop.
+    pub(super) fn drop_orphans(&mut self) {
+        let at = self.compacted;
         let dropped = self.leases.extract_if(.., |_, lease| match lease.kind {
             LeaseKind::Orphaned { revision, .. } => revision.0.cast_signed() <= at,
             LeaseKind::Ordinary | LeaseKind::Key => false,

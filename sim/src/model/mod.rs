@@ -40,10 +40,8 @@ pub(super) use self::quotas::charge;
 pub(super) struct StoreModel {
     revision: i64,
     compacted: i64,
-    /// The highest revision that a command has compacted. A restore raises only `compacted`.
-    logged_compaction: i64,
-    /// The highest store format that a command has set.
-    format: StoreFormat,
+    /// True once a command has raised the store to a format with the extensions of transactions.
+    pub(super) allows_extensions: bool,
     /// Whether the upgrade from the first store format, which kept no history, has been applied.
     is_upgraded: bool,
     /// The versions of each key, oldest first. A delete is recorded as a tombstone whose `version`
@@ -77,13 +75,10 @@ impl StoreModel {
         self.compacted
     }
 
-    pub(super) fn format(&self) -> StoreFormat {
-        self.format
-    }
-
-    /// Drops the history before a revision, as a restore may.
+    /// Drops the history before a revision with its orphaned leases, as a restore may.
     pub(super) fn keep_from(&mut self, revision: i64) {
         self.compacted = self.compacted.max(revision);
+        self.drop_orphans();
     }
 
     /// Raises the revision to `first` and drops the earlier history, as a restore or a forced
@@ -260,7 +255,7 @@ impl StoreModel {
             Command::Withdraw(withdrawal) => Ok(self.withdraw(withdrawal)),
             Command::Compact(Revision(at)) => self.compact(at.cast_signed()),
             Command::Upgrade(format) => {
-                self.format = self.format.max(*format);
+                self.allows_extensions |= *format >= StoreFormat::EXTENDED_TXNS;
                 if !self.is_upgraded {
                     self.revision += 1;
                     self.compacted = if self.revision == 1 { 0 } else { self.revision };
@@ -292,14 +287,13 @@ impl StoreModel {
     }
 
     fn compact(&mut self, at: i64) -> Result<CommandEffect, StoreError> {
-        if at > self.revision {
-            return Err(StoreError::FutureRevision);
-        }
-        self.drop_orphans(at);
         if at <= self.compacted {
             return Err(StoreError::Compacted);
         }
-        self.compacted = at;
+        if at > self.revision {
+            return Err(StoreError::FutureRevision);
+        }
+        self.keep_from(at);
         Ok(CommandEffect::Unchanged)
     }
 

@@ -10,7 +10,7 @@ use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use mokv::proto::mokv::v1::{AddRequest, RenewRequest};
 use mokv::store::StoreError;
-use mokv::types::{Lease, StoreFormat};
+use mokv::types::Lease;
 
 use super::RequestGenerator;
 use crate::model::StoreModel;
@@ -46,7 +46,7 @@ impl RequestGenerator {
     /// Lets half of all generators draw extensions, or a few while the cluster still rejects them.
     /// Their puts may name any lease, also that of another key.
     pub(crate) fn with_extensions(mut self, model: &StoreModel) -> RequestGenerator {
-        let odds = if model.format() < StoreFormat::EXTENDED_TXNS { 8 } else { 2 };
+        let odds = if model.allows_extensions { 2 } else { 8 };
         self.has_extensions = self.prng.below(odds) == 0;
         let position = self.prng.below(model.leases.len().max(1) as u64) as usize;
         self.lease = model.leases.keys().nth(position).copied().unwrap_or(0);

@@ -4,8 +4,8 @@
 //! (`k0`, `k1`, ...) stays simple to check. Transactions read all keys, at the current and at
 //! earlier revisions. Many are rejected, and those errors are checked too.
 //!
-//! A transaction begins with a *marker*: a compare that is always true, because its key never exists.
-//! That key is unique, so the checks can find the transaction's result and its caller.
+//! A transaction begins with a *marker*: a compare that is always true, because its key never
+//! exists. That key is unique, so the checks can find the transaction's result and its caller.
 
 mod extensions;
 

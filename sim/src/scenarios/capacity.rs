@@ -264,6 +264,7 @@ fn a_sole_voter_drops_an_orphaned_lease_with_the_history_of_its_key() {
     assert_eq!(cluster.replica(0).store().lease_count(), 1);
 
     peak_of_restart(&mut cluster, 0, Some(MEMORY_BYTES));
+    assert!(cluster.read(0, 0).is_some(), "the replay has ended");
     assert_eq!(cluster.replica(0).store().lease_count(), 0);
 }
 

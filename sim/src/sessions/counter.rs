@@ -1,8 +1,8 @@
 //! A simulated client that adds 1, 2, 3 and so on to its own counter, each exactly once.
 //!
-//! An add that is repeated counts twice. So each add also puts a *receipt* with a TTL, and runs only
-//! if that receipt is missing. The client repeats the transaction on random members until it gets a
-//! response, and the counter must then be the sum of all its adds.
+//! An add that is repeated counts twice. So each add also puts a *receipt* with a TTL, and runs
+//! only if that receipt is missing. The client repeats the transaction on random members until it
+//! gets a response, and the counter must then be the sum of all its adds.
 
 use std::collections::BTreeSet;
 

@@ -23,7 +23,7 @@ use mokv::proto::etcdserverpb::{self as pb, PutRequest, TxnRequest};
 use mokv::proto::mokv::v1::{LeaseTtl, LeaseTtlsRequest, LeaseTtlsResponse};
 use mokv::service::{Error, Request};
 use mokv::store::{StoreError, has_extensions};
-use mokv::types::{Lease, LeaseKind, Revision, StoreFormat};
+use mokv::types::{Lease, LeaseKind, Revision};
 
 /// The longest pause between two steps, in µs.
 const MAX_PAUSE_US: u64 = 200_000;
@@ -38,16 +38,16 @@ pub(super) struct KeyTtlSession {
     /// The leases that existed at the last lookup. The next one includes them, although many have
     /// ended by then.
     looked_up: Vec<i64>,
-    /// The ids that the session has requested for its own leases. Lookups omit them, because such an
-    /// id can belong to two leases in a row.
+    /// The ids that the session has requested for its own leases. Lookups omit them, because such
+    /// an id can belong to two leases in a row.
     granted: BTreeSet<i64>,
 }
 
 /// An open call, with what is needed to check its response.
 #[derive(Debug)]
 enum KeyTtlCall {
-    /// A transaction with extensions, and the store format when it was sent.
-    Extended(StoreFormat),
+    /// A transaction with extensions, and whether the store's format had them when it was sent.
+    Extended { was_allowed: bool },
     /// An invalid transaction, and the error that it must get.
     Invalid(StoreError),
     /// A lookup, with each id and its lease when the request was sent.
@@ -141,8 +141,8 @@ impl KeyTtlSession {
         self.open(request, KeyTtlCall::Unchecked, world);
     }
 
-    /// Draws a key lease, with the key that it was created for. Half of the time it draws only among
-    /// the orphaned ones. It omits the leases of receipts, which belong to another session.
+    /// Draws a key lease, with the key that it was created for. Half of the time it draws only
+    /// among the orphaned ones. It omits the leases of receipts, which belong to another session.
     fn draw_key_lease(&mut self, model: &StoreModel) -> Option<(Lease, Bytes)> {
         let wants_orphan = self.prng.below(2) == 0;
         let candidates = Vec::from_iter(model.key_leases().filter(|(lease, key)| {
@@ -153,11 +153,11 @@ impl KeyTtlSession {
         Some((lease, key.clone()))
     }
 
-    /// Sends a transaction. Some have no marker, because a caller needs permission to read that, and
-    /// would rarely have it without the permission to read the other keys.
+    /// Sends a transaction. Some have no marker, because a caller needs permission to read that,
+    /// and would rarely have it without the permission to read the other keys.
     fn send_txn(&mut self, txn: TxnRequest, world: &mut SimWorld) {
         let call = if has_extensions(&txn) {
-            KeyTtlCall::Extended(world.invariants.model().format())
+            KeyTtlCall::Extended { was_allowed: world.invariants.model().allows_extensions }
         } else {
             KeyTtlCall::Unchecked
         };
@@ -194,44 +194,40 @@ fn attach(key: Bytes, lease: Lease) -> PutRequest {
     PutRequest { key, value: "0".into(), lease: lease.id, ..PutRequest::default() }
 }
 
-/// Returns a transaction that leaves a key lease one second, and gives it a second key before a tick
-/// can start that time.
+/// Returns a transaction that leaves a key lease one second, and gives it a second key before a
+/// tick can start that time.
 fn shorten_and_share(lease: Lease, own_key: Bytes, other_key: Bytes) -> TxnRequest {
     let ttl = Some(lease.ttl_s.cast_signed());
     let shorten = PutRequest { lease: 0, ttl, remaining_ttl: Some(1), ..attach(own_key, lease) };
     txn_of([shorten, attach(other_key, lease)].map(Operation::RequestPut))
 }
 
-/// Checks that a transaction is rejected if it is invalid, and that extensions work exactly from the
-/// store format on that has them.
+/// Checks that a transaction is rejected if it is invalid, and that extensions work exactly from
+/// the store format on that has them.
 fn check_end(
     call: &KeyTtlCall,
     result: &Result<(), Error>,
     world: &mut SimWorld,
 ) -> Result<(), String> {
-    let is_finalized = |format: StoreFormat| format >= StoreFormat::EXTENDED_TXNS;
-    let (point, is_correct) = match (call, result) {
-        (_, Err(Error::Store(StoreError::Auth(_)))) => return Ok(()),
-        (KeyTtlCall::Invalid(expected), Ok(()) | Err(Error::Store(_))) => {
-            (Some(CoveragePoint::InvalidExtension), *result == Err(Error::Store(expected.clone())))
+    let is_correct = match (call, result) {
+        (_, Err(Error::Store(StoreError::Auth(_)))) => true,
+        (KeyTtlCall::Invalid(expected), Err(Error::Store(error))) => {
+            world.invariants.counts.add(CoveragePoint::InvalidExtension);
+            error == expected
         }
-        (KeyTtlCall::Extended(format), Err(Error::UnfinishedUpgrade)) => {
-            (Some(CoveragePoint::ExtensionBeforeUpgrade), !is_finalized(*format))
+        (KeyTtlCall::Invalid(_), Ok(())) => false,
+        (KeyTtlCall::Extended { was_allowed }, Err(Error::UnfinishedUpgrade)) => {
+            world.invariants.counts.add(CoveragePoint::ExtensionBeforeUpgrade);
+            !was_allowed
         }
-        (KeyTtlCall::Extended(_), Ok(())) => {
-            (None, is_finalized(world.invariants.model().format()))
-        }
-        _ => return Ok(()),
+        (KeyTtlCall::Extended { .. }, Ok(())) => world.invariants.model().allows_extensions,
+        _ => true,
     };
-
-    if let Some(point) = point {
-        world.invariants.counts.add(point);
-    }
     is_correct.ok_or_else(|| format!("{call:?} ends with {result:?}"))
 }
 
-/// Checks the response to `LeaseTtls`. A lease keeps its TTL, and can only become ordinary or end. So
-/// it must be described as it was at the request, or as it is now.
+/// Checks the response to `LeaseTtls`. A lease keeps its TTL, and can only become ordinary or end.
+/// So it must be described as it was at the request, or as it is now.
 fn check_lookup(
     asked: &[(i64, Option<Lease>)],
     message: &Bytes,

@@ -9,7 +9,6 @@ use crate::rpc::{CallEvent, SimCall};
 use crate::server::ProcessInput;
 use crate::workload::{ClientStep, OutgoingRequest, SimRequestId};
 use mokv::service::{Error, Request};
-use mokv::types::StoreFormat;
 
 /// The number of different client IP addresses. Clients with the same address share their budgets
 /// in a server.
@@ -75,7 +74,7 @@ impl SimWorld {
         let message = self.request_generator(request.0, value_bytes).request(call);
         if matches!(message, Request::ExtendedTxn(_))
             && self.plan.has(FaultKind::Upgrade)
-            && self.invariants.model().format() >= StoreFormat::EXTENDED_TXNS
+            && self.invariants.model().allows_extensions
         {
             self.invariants.counts.add(CoveragePoint::ExtensionAfterUpgrade);
         }
