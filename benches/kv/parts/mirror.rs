@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use bytes::Bytes;
-use mokv_client::{Client, Keys, PutRequest, RangeRequest, TxnRequest};
+use mokv_client::{Keys, PutRequest, RangeRequest, TxnRequest};
 use mokv_test_support::process::Process;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};

@@ -775,7 +775,7 @@ pub struct PutRequest {
     #[prost(int64, optional, tag = "100")]
     pub ttl: ::core::option::Option<i64>,
     /// The seconds until the key expires if it is not renewed, from 1 to `ttl`. The default is `ttl`. This lets a copy of
-    /// a key expire when the original does.
+    /// a key expire when the original does. A lease that gets a second key at once keeps its whole `ttl`.
     #[prost(int64, optional, tag = "101")]
     pub remaining_ttl: ::core::option::Option<i64>,
     /// Sets the key's version, from 1 to 2^62, instead of incrementing it.

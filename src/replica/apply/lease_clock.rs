@@ -21,7 +21,8 @@ const RENEWAL_TICK_MS: u64 = 200;
 /// of that TTL. A key with a TTL of one second then lives 2% longer, instead of 20%.
 const TICK_MS_PER_TTL_S: u64 = 20;
 /// A tick is shortened so that it expires about this many leases at most, because writes wait for
-/// it. The next tick then follows at once.
+/// it. The time that is cut off is lost, so all leases expire that much later. Carrying it over would
+/// charge it to the leases that this tick starts.
 const MAX_TICK_LEASES: usize = 8 << 10;
 /// The longest interval between ticks while there are leases. A restart of all members loses the
 /// time since the last tick.
@@ -98,6 +99,7 @@ impl<R> StoreApplier<R> {
             // that queue, a later lease renewal could overtake it, and the lease would then lose
             // time that passed before its renewal.
             let elapsed_ms = self.store.limit_tick(self.lease_clock.elapsed_ms, MAX_TICK_LEASES);
+            self.lease_clock.elapsed_ms = elapsed_ms;
             let tick = Command::Lease(LeaseCommand::Tick(elapsed_ms));
             let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
             entry.push(&tick);
