@@ -6,6 +6,7 @@ use mokv::proto::mokv::v1::SetQuotaRequest;
 use mokv::service::Method;
 use mokv::storage::snapshot_format;
 use mokv::types::StoreFormat;
+use mokv_client::Error;
 use mokv_client::etcdserverpb::SnapshotResponse;
 use mokv_test_support::auth;
 use mokv_test_support::binary::mokv;
@@ -34,8 +35,12 @@ async fn the_first_leader_raises_an_old_format_whatever_the_setting() {
 async fn the_latest_format_waits_until_a_command_or_a_timeout_finalizes_the_upgrade() {
     let cluster = upgraded(PREVIOUS, NEVER).await;
     assert_eq!(backup_format(&cluster).await, StoreFormat::AUTOMATIC);
+    let added = cluster.client().add("counter", 7).await;
+    assert!(added.as_ref().is_err_and(Error::is_unsupported), "{added:?}");
+
     assert_eq!(at(&cluster.nodes[0].rpc_addr, "upgrade finish").await.ok(), "OK\n");
     assert_eq!(backup_format(&cluster).await, StoreFormat::LATEST);
+    assert_eq!(cluster.client().add("counter", 7).await, Ok(7));
     drop(cluster);
 
     let cluster = upgraded(PREVIOUS, "finish-upgrade-after: 1s\n").await;

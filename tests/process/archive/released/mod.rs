@@ -1,16 +1,24 @@
 //! Tests that this build and the archivers of earlier releases can use the same archive.
 //! `make upgrade` runs these tests.
 
-use std::ffi::{OsStr, OsString};
-use std::process::Command;
-use std::sync::Arc;
+mod ttl_workload;
 
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use mokv_client::KeyValue;
+use mokv_test_support::binary::mokv;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::workload::{Writers, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, verify};
 use rustix::process::Signal;
 
 use super::{Archive, state, stop};
+use ttl_workload::{TtlWorkload, assert_lease_kinds};
 
 /// The number of acknowledged writes to wait for between two steps of an upgrade.
 const ACKS: usize = 300;
@@ -88,22 +96,42 @@ async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized
     let mut archiver = old.start("archiver.log", &endpoints);
     old.until_has(1, 1).await;
 
-    let ledger = Arc::default();
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     let client = cluster.client();
     let mut states = Vec::new();
     let writers = Writers::start(&ledger, &client, "key", 4);
-    for archive in [&new, &old, &new] {
-        cluster.binary = archive.binary.clone();
-        rolling_restart(&mut cluster, Signal::TERM, &writers).await;
-        stop(&mut archiver).await;
-        states.push(state(&client).await.expect("it serves"));
-        archiver = archive.start("archiver.log", &endpoints);
-    }
-    poll::until("the upgrade is finished", READY_LIMIT, async || client.finish_upgrade().await)
-        .await;
+    let load = TtlWorkload::start(&cluster, [old.binary.clone(), new.binary.clone()]).await;
+    let steps = async {
+        for archive in [&new, &old, &new] {
+            cluster.binary = archive.binary.clone();
+            for number in 0..3 {
+                restart(&mut cluster, number, Signal::TERM, &writers).await;
+                load.wait_for_rounds().await;
+                load.assert_extensions_are_rejected().await;
+            }
+            stop(&mut archiver).await;
+            states.push(state(&client).await.expect("it serves"));
+            archiver = archive.start("archiver.log", &endpoints);
+        }
+        let finish = async || client.finish_upgrade().await;
+        poll::until("the upgrade is finished", READY_LIMIT, finish).await;
+        load.assert_extensions_work().await;
+        load.wait_for_rounds().await;
+    };
+    load.run_during(steps).await;
+    writers.stop().await;
+    load.renew_old_key_and_let_it_expire().await;
+
+    let writers = Writers::start(&ledger, &client, "key-finalized", 4);
     client.set_quota("key", 1 << 30).await.expect("the format has quotas");
     rolling_restart(&mut cluster, Signal::KILL, &writers).await;
     writers.stop().await;
+    assert_lease_kinds(&client).await;
+    let finalized = state(&client).await.expect("it serves");
+
+    // The ledger expects no other keys than those of its writers.
+    let revisions = load.finish().await;
+    ledger.lock().expect("no writer panics").other_revisions = revisions;
     verify(&ledger, &cluster).await;
 
     let last = state(&client).await.expect("it serves");
@@ -112,25 +140,89 @@ async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized
     poll::until("a base backup has the quota", READY_LIMIT, has_base).await;
     stop(&mut archiver).await;
     new.run("archive verify URL").await.ok();
-    for expected in states.iter().chain([&last]) {
-        new.restore(&mut cluster, &format!("--at {}", expected.0)).await;
-        assert!(
-            state(&cluster.client()).await.as_ref() == Ok(expected),
-            "revision {} differs",
-            expected.0
-        );
+
+    assert_previous_release_refuses_the_data(&mut cluster).await;
+    verify(&ledger, &cluster).await;
+
+    for expected in states.iter().chain([&finalized, &last]) {
+        restore_and_compare(&new, &mut cluster, expected).await;
     }
     assert_eq!(cluster.client().quotas("").await.map(|all| all.len()), Ok(1));
+    assert_first_base_restores_in_format_6(&new, &mut cluster, &finalized).await;
+}
+
+/// Checks that the previous release exits on each member's directory, and changes none of its
+/// files. Then starts the members with this build again.
+async fn assert_previous_release_refuses_the_data(cluster: &mut Cluster) {
+    cluster.kill_all();
+    cluster.binary = released_binary();
+    for number in 0..3 {
+        let before = data_files(&cluster.nodes[number].data_dir);
+        cluster.start_node(number);
+        let mut server = cluster.take_process(number);
+        let status = poll::until_exit(&mut server, READY_LIMIT).await;
+
+        let log = server.output();
+        assert!(status.code() == Some(1) && log.contains("this mokv cannot read"), "{log}");
+        assert!(data_files(&cluster.nodes[number].data_dir) == before, "node-{number} has changed");
+    }
+
+    cluster.binary = mokv();
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+}
+
+/// Returns the contents of each file of a data directory. It omits the lock, in which every server
+/// writes its process id.
+fn data_files(data_dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(data_dir).expect("it exists").flatten().map(|entry| entry.path());
+    let read = |path: PathBuf| {
+        let bytes = fs::read(&path).expect("it is a file");
+        (path, bytes)
+    };
+    paths.filter(|path| !path.ends_with("LOCK")).map(read).collect()
+}
+
+/// Checks the restore of a `finalized` state from the archive's first base backup. The previous
+/// release has written that backup, so only the log shows that the state needs store format 6.
+async fn assert_first_base_restores_in_format_6(
+    archive: &Archive,
+    cluster: &mut Cluster,
+    finalized: &(u64, Vec<KeyValue>),
+) {
+    for later_base in &archive.objects("base")[1..] {
+        fs::remove_file(later_base).expect("it exists");
+    }
+    restore_and_compare(archive, cluster, finalized).await;
+
+    let client = cluster.client();
+    assert_lease_kinds(&client).await;
+    assert_eq!(client.add("new", 1).await, Ok(1));
+}
+
+/// Restores the revision of an `expected` state, and compares the keys.
+async fn restore_and_compare(
+    archive: &Archive,
+    cluster: &mut Cluster,
+    expected: &(u64, Vec<KeyValue>),
+) {
+    archive.restore(cluster, &format!("--at {}", expected.0)).await;
+    let found = state(&cluster.client()).await.expect("it serves");
+    assert!(found == *expected, "revision {} differs", expected.0);
 }
 
 /// Restarts each member with the cluster's executable.
 async fn rolling_restart(cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     for number in 0..3 {
-        cluster.stop(number, signal).await;
-        cluster.start_node(number);
-        cluster.wait_until_ready().await;
-        writers.wait_for_acks(ACKS).await;
+        restart(cluster, number, signal, writers).await;
     }
+}
+
+async fn restart(cluster: &mut Cluster, number: usize, signal: Signal, writers: &Writers) {
+    cluster.stop(number, signal).await;
+    cluster.start_node(number);
+    cluster.wait_until_ready().await;
+    writers.wait_for_acks(ACKS).await;
 }
 
 #[tokio::test]
@@ -177,9 +269,7 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
             archive.run("archive verify URL").await.ok();
             cluster.binary = archive.binary.clone();
             for expected in &states {
-                archive.restore(&mut cluster, &format!("--at {}", expected.0)).await;
-                let found = state(&cluster.client()).await.expect("it serves");
-                assert!(found == *expected, "revision {} differs", expected.0);
+                restore_and_compare(archive, &mut cluster, expected).await;
             }
         }
     }
