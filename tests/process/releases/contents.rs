@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::{fixtures, run};
 
 pub(super) const EXPECTED: &str = "expected.json";
+/// The number of times that a recording writes each kind of data.
+pub(super) const ROUNDS: usize = 3;
 
 /// Everything that a client can read from a cluster. A fixture stores it in `expected.json`.
 #[derive(Default, Deserialize, Serialize)]
@@ -43,6 +45,17 @@ pub(super) struct ClusterContents {
     /// The prefix quotas with their usage, and the owners of leases.
     #[serde(default)]
     pub(super) shares: Vec<String>,
+    /// Set if the data has the operations and the key leases of store format 6.
+    #[serde(default)]
+    pub(super) has_extensions: bool,
+}
+
+impl ClusterContents {
+    /// Writes `expected.json` in the cluster's directory.
+    pub(super) fn save(&self, cluster: &Cluster) {
+        let json = serde_json::to_vec_pretty(self).expect("it is text");
+        fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
+    }
 }
 
 /// Returns a stopped single-member cluster with the files of a fixture's tarball, and the contents

@@ -23,10 +23,12 @@ use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use super::contents::{
-    ClusterContents, EXPECTED, fill_log, if_missing, list, put, quotas_and_owners, tar, unpack,
-    url, write_format_5_commands, write_leases,
+    ClusterContents, EXPECTED, ROUNDS, fill_log, if_missing, list, put, quotas_and_owners, tar,
+    unpack, url, write_format_5_commands, write_leases,
 };
-use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, V0_12, locks, members, releases, run};
+use super::{
+    FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, V0_12, extensions, locks, members, releases, run,
+};
 
 /// The fixtures of data directories: stopped without a snapshot, stopped with one, and killed after
 /// a restart and several snapshots.
@@ -50,6 +52,7 @@ async fn released_data_directories_open_and_take_writes() {
             compare(&cluster, &expected).await;
             assert_eq!(members::reserved(&cluster.nodes[0].rpc_addr).await, expected.reserved);
             pass_locks_on(&cluster, &expected).await;
+            extensions::check(&client, &expected).await;
         }
     }
 }
@@ -156,6 +159,9 @@ async fn backups_of_every_format_are_restored_with_a_bump() {
         assert_eq!(list(&client).await, expected.listed);
         assert_eq!(keys_at(&client, expected.revision + 999).await, None);
         assert!(client.set("new", "value").await.expect("it serves") > expected.revision + 1000);
+        if expected.has_extensions {
+            extensions::check_live_keys(&client).await;
+        }
     }
 }
 
@@ -164,9 +170,10 @@ async fn restore_and_compare(cluster: &mut Cluster, expected: &ClusterContents) 
     assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
     let flags = ["--bump-revision=0", "--config-file"];
     run(snapshot(cluster, "restore").args(flags).arg(&cluster.nodes[0].config));
-    start(cluster).await;
+    let client = start(cluster).await;
     check_and_disable_auth(cluster, expected).await;
     compare(cluster, expected).await;
+    extensions::check(&client, expected).await;
 }
 
 /// Checks the users, if there are any, and then disables access control.
@@ -279,11 +286,12 @@ pub(super) async fn record(release: &str) {
         let mut revision = 0;
         let mut queues = BTreeMap::new();
         let mut reserved = Vec::new();
+        let mut has_extensions = false;
         if has_leases && release != FIRST_IMPORT {
             members::reserve(&cluster.nodes[0].rpc_addr).await;
             reserved = members::reserved(&cluster.nodes[0].rpc_addr).await;
         }
-        for round in 0..3 {
+        for round in 0..ROUNDS {
             let mut waiter = None;
             if has_leases {
                 write_leases(&cluster, round as i64).await;
@@ -291,6 +299,7 @@ pub(super) async fn record(release: &str) {
                 waiter = Some(write_locks(&cluster, format!("lock/{round}")).await);
             }
             write_format_5_commands(&client, round).await;
+            has_extensions = extensions::write(&client, round).await.is_some();
             revision = write_keys(&client, round).await;
             if has_history {
                 revision = write_transactions(&client, round).await;
@@ -319,13 +328,13 @@ pub(super) async fn record(release: &str) {
         }
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
         let has_users = has_leases;
-        let locks = queues;
         let contents = ClusterContents {
             revision,
             leases,
             has_users,
-            locks,
+            locks: queues,
             reserved,
+            has_extensions,
             ..ClusterContents::default()
         };
         write_expected(&cluster, contents, has_history).await;
@@ -361,8 +370,7 @@ async fn write_expected(cluster: &Cluster, mut contents: ClusterContents, has_hi
         contents.history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
     }
     (contents.listed, contents.shares) = (list(&client).await, quotas_and_owners(&client).await);
-    let json = serde_json::to_vec_pretty(&contents).expect("it is text");
-    fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
+    contents.save(cluster);
 }
 
 /// Returns the `tar` command that packs the data directory of a stopped member.

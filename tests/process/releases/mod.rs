@@ -7,6 +7,7 @@
 mod clusters;
 mod contents;
 mod data;
+mod extensions;
 mod finalize;
 mod interfaces;
 mod life_cycle;
@@ -62,6 +63,7 @@ async fn record() {
     assert!(env::var_os("MOKV_BINARY").is_some(), "MOKV_BINARY names the released executable");
     fs::create_dir(fixtures().join(&release)).expect("the release has no fixtures yet");
     data::record(&release).await;
+    extensions::record_archive(&release).await;
     if release != UNRELEASED {
         interfaces::record(&release).await;
     }
