@@ -1,6 +1,7 @@
 """What a client knows that was generated from the contract alone must work on every member."""
 
 import json
+import math
 import os
 import pathlib
 import subprocess
@@ -215,6 +216,17 @@ class Reflection(Conformance):
         service = DescriptorPool(database).FindServiceByName("api.KV")
         names = [method.name for method in service.methods]
         self.assertEqual(names, ["Get", "Set", "Delete", "List", "GetServers"])
+
+    def test_the_extended_transactions_keep_the_numbers_of_etcd(self):
+        pool = DescriptorPool(ProtoReflectionDescriptorDatabase(self.channels[0]))
+        self.assertEqual(list(pool.FindServiceByName("mokv.v1.KV").methods_by_name), ["Txn", "LeaseTtls"])
+
+        def fields(message, below=math.inf):
+            found = pool.FindMessageTypeByName(message).fields
+            return {field.number: (field.name, field.type) for field in found if field.number < below}
+
+        for name in ("Compare", "PutRequest", "RequestOp", "ResponseOp", "TxnRequest", "TxnResponse"):
+            self.assertEqual(fields(f"mokv.v1.{name}", below=100), fields(f"etcdserverpb.{name}"), name)
 
     def test_the_contract_keeps_its_numbers(self):
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(self.channels[0]))

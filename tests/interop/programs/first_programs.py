@@ -18,13 +18,15 @@ PYTHON = os.environ["LIBRARIES_PYTHON"]
 # Each program passes a message of etcd's library through a pipeline's call. A clash of names ends it before that.
 BESIDE_AETCD = """
 import aetcd, grpc, os
-from mokv.v1 import admin_pb2_grpc, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
+from mokv.v1 import admin_pb2_grpc, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc, txn_pb2, txn_pb2_grpc
 
 call = pipeline_pb2.PipelineCall()
 call.put.ParseFromString(aetcd.rpc.PutRequest(key=b"k", value=b"v").SerializeToString())
 channel = grpc.insecure_channel(os.environ["MOKV_ENDPOINTS"].split(",")[0])
 list(pipeline_pb2_grpc.PipelineStub(channel).Run(iter([pipeline_pb2.PipelineRequest(calls=[call])])))
 print(kv_pb2_grpc.KVStub(channel).Get(pipeline_pb2.PipelineCall(get={"key": "k"}).get).value)
+add = txn_pb2.TxnRequest(success=[{"request_add": {"key": b"n", "amount": -7}}])
+print(txn_pb2_grpc.KVStub(channel).Txn(add).responses[0].response_add.sum)
 """
 BESIDE_CLIENTV3 = """package main
 
@@ -43,6 +45,7 @@ func main() {
     sent := &pipeline.PipelineRequest{Calls: []*pipeline.PipelineCall{
         {Request: &pipeline.PipelineCall_Get{Get: &api.GetRequest{Key: "a"}}},
         {Request: &pipeline.PipelineCall_Put{Put: &etcdserverpb.PutRequest{Key: []byte("b")}}},
+        {Request: &pipeline.PipelineCall_ExtendedTxn{ExtendedTxn: &pipeline.TxnRequest{}}},
     }}
     bytes, _ := proto.Marshal(sent)
     var read pipeline.PipelineRequest
@@ -96,7 +99,7 @@ class FirstPrograms(unittest.TestCase):
 
     def test_generated_python_loads_beside_aetcd(self) -> None:
         self.generate(self.box.directory, "Generate code for Python", f'python3() {{ {PYTHON} "$@"; }}')
-        self.assertEqual(self.output(self.box.directory, PYTHON, "-c", BESIDE_AETCD), "b'v'\n")
+        self.assertEqual(self.output(self.box.directory, PYTHON, "-c", BESIDE_AETCD), "b'v'\n-7\n")
 
     def test_the_loop_for_aetcd_outlasts_the_restart_of_each_member(self) -> None:
         endpoints = ",".join(self.cluster.addresses)
