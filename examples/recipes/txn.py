@@ -1,6 +1,6 @@
 """Builds transactions as JSON, and sends them. The programs of docs/patterns.md use it.
 
-proto/mokv/v1/kv.proto defines the messages, and the fields that `options` can set.
+proto/mokv/v1/txn.proto defines the messages, and the fields that `options` can set.
 """
 
 import json

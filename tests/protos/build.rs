@@ -20,7 +20,7 @@ const SERVER_FILES: [&str; 13] = [
     "etcd/election.proto",
     "kv.proto",
     "mokv/v1/admin.proto",
-    "mokv/v1/kv.proto",
+    "mokv/v1/txn.proto",
     "mokv/v1/pipeline.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",
@@ -36,7 +36,7 @@ const CLIENT_FILES: [&str; 10] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "mokv/v1/admin.proto",
-    "mokv/v1/kv.proto",
+    "mokv/v1/txn.proto",
     "mokv/v1/pipeline.proto",
     "grpc/health/v1/health.proto",
     "google/rpc/status.proto",
@@ -69,7 +69,7 @@ const NON_EXHAUSTIVE_MESSAGES: [&str; 12] = [
     ".mokv.v1.TopWatch",
 ];
 
-/// The messages of etcd that `mokv/v1/kv.proto` extends. Each pair shares the Rust type of the
+/// The messages of etcd that `mokv/v1/txn.proto` extends. Each pair shares the Rust type of the
 /// extended message, so that one implementation serves the methods of both packages.
 const EXTENDED_MESSAGES: [&str; 6] =
     ["Compare", "PutRequest", "RequestOp", "ResponseOp", "TxnRequest", "TxnResponse"];

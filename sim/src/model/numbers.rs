@@ -1,4 +1,4 @@
-//! The reference model of adds and numeric comparisons, written from `proto/mokv/v1/kv.proto`. It
+//! The reference model of adds and numeric comparisons, written from `proto/mokv/v1/txn.proto`. It
 //! computes with 128 bits, so that no sum can overflow in the model.
 
 use super::{StoreModel, header};
