@@ -103,15 +103,24 @@ impl<K: Copy + Ord, V: Clone> ChunkedMap<K, V> {
             entries.shrink_to(len + len / 8);
         }
 
-        let is_small = |next: &MapChunk<K, V>| len + next.entries.len() < Self::MAX_CHUNK_LEN / 4;
         if len == 0 {
             self.chunks.remove(chunk);
-        } else if self.chunks.get(chunk + 1).is_some_and(is_small)
-            && let Some(next) = self.chunks.remove(chunk + 1)
-        {
-            Arc::make_mut(&mut self.chunks[chunk].entries).extend_from_slice(&next.entries);
+        } else if len < Self::MAX_CHUNK_LEN / 4 {
+            self.merge_if_small(chunk + 1);
+            self.merge_if_small(chunk);
         }
         Some(value)
+    }
+
+    /// Appends a chunk to the previous one, if both exist and are small.
+    fn merge_if_small(&mut self, chunk: usize) {
+        let len = |at: usize| self.chunks[at].entries.len();
+        if (1..self.chunks.len()).contains(&chunk)
+            && len(chunk - 1) + len(chunk) < Self::MAX_CHUNK_LEN / 4
+            && let Some(upper) = self.chunks.remove(chunk)
+        {
+            Arc::make_mut(&mut self.chunks[chunk - 1].entries).extend_from_slice(&upper.entries);
+        }
     }
 
     /// Removes the last entry. Returns false if the map was empty.
@@ -206,7 +215,7 @@ mod tests {
             assert!((0..50_000).all(|n| map.insert(order(n), n)));
             assert!(slots(&map) < 50_000 / 10 * 13, "{}", slots(&map));
             assert!((0..50_000).filter(|n| n % 100 > 0).all(|n| map.remove(order(n)) == Some(n)));
-            assert!(slots(&map) < 2_000, "{}", slots(&map));
+            assert!(slots(&map) < 1_200, "{}", slots(&map));
         }
     }
 }

@@ -162,7 +162,7 @@ fn reflection_answers_each_request_of_a_stream_in_both_versions() {
             let Some(MessageResponse::ListServicesResponse(list)) = answer.message_response else {
                 panic!("{answer:?}")
             };
-            assert_eq!(list.service.len(), 14);
+            assert_eq!(list.service.len(), 15);
             for service in list.service {
                 assert_eq!(check(&client, &service.name).await, Ok(SERVING), "{}", service.name);
             }
