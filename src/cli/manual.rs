@@ -193,7 +193,16 @@ fn exit_codes() -> impl Iterator<Item = (i32, &'static str)> {
 
 /// Returns the Markdown files of the manual.
 fn pages() -> impl Iterator<Item = PathBuf> {
-    let guides = ["", "docs", "docs/reference", "client", "deploy/docker", "deploy/mokv", "proto"];
+    let guides = [
+        "",
+        "docs",
+        "docs/reference",
+        "client",
+        "client/go",
+        "deploy/docker",
+        "deploy/mokv",
+        "proto",
+    ];
     let for_contributors =
         ["benches", "jepsen", "sim", "tests", "tests/deploy/kubernetes", "tests/interop/etcd"];
     guides
