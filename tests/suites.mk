@@ -52,7 +52,7 @@ clear-skipped:
 # The suites of `make interop-full`, and the settings of the long runs.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies console console-firefox archive azurite large-puts
+	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies go-client-etcd go-client-proxies console console-firefox archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test slow-links)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
@@ -181,14 +181,14 @@ process-long: server $(call built,process-tests) ## Run tests/long: floods, full
 
 tool-checks: lint-scripts deny ## Run the static checks that need other programs than Rust
 
-clients: conformance etcd-compat chart ## Run the suites that need a server
+clients: conformance etcd-compat go-client chart ## Run the suites that need a server
 
 deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 	$(call step,$@)
 	$(with_tools) install_conda cargo-deny $(CARGO_DENY_VERSION); \
 		cargo-deny --locked check --hide-inclusion-graph licenses bans sources
 
-lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
+lint-scripts: ## Run shellcheck, ruff, mypy, go vet, staticcheck, eslint and tsc
 	$(call step,$@)
 	tests/tools/lint/run $(TOOLS)
 
@@ -203,6 +203,10 @@ conformance: server ## Drive a cluster with stock gRPC clients: Python's grpcio,
 etcd-compat: server ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts; SUITES selects
 	$(call step,$@)
 	tests/interop/etcd/run $(TOOLS) $(SERVER) '$(SUITES)'
+
+go-client: server ## Test the Go package with the race detector: random requests, faults, logins, etcd and its README; TESTS selects
+	$(call step,$@)
+	tests/interop/go/run $(TOOLS) $(SERVER) package
 
 chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.3 must render the same
 	$(call step,$@)
@@ -281,6 +285,12 @@ slow-links: server ## Time the commands that move data over links of 1 and 10 Mb
 proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
 	$(call step,$@)
 	tests/interop/etcd/proxies $(TOOLS) $(BUILT)/long
+
+go-client-etcd: ## Run etcd's integration tests of KV, Txn, namespace and concurrency through the Go package
+go-client-proxies: ## Run the Go package behind HAProxy, nginx, Traefik and etcd's gRPC proxy
+go-client-etcd go-client-proxies: server
+	$(call step,$@)
+	tests/interop/go/run $(TOOLS) $(SERVER) $(@:go-client-%=%)
 
 MINIO_VERSION := 2025.01.20.14.49.07
 archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source; also undo, encryption, object lock, and the commands for keys on etcd

@@ -17,6 +17,9 @@ NODE_VERSION=26
 PYTHON_NEEDED=3.15
 AZURITE_VERSION=3.38.0
 GHZ_VERSION=v0.120.0
+NATS_VERSION=v2.15.3
+STATICCHECK_VERSION=v0.8.2
+TRAEFIK_VERSION=3.7.1
 ETCD_VERSION=v3.7.5
 ETCD_3_5_VERSION=v3.5.37
 ETCD_3_6_VERSION=v3.6.18
@@ -136,6 +139,21 @@ install_ghz() {
     install_go && quietly env GOBIN="$(dirname "$GHZ")" go install "github.com/bojand/ghz/cmd/ghz@$GHZ_VERSION"
 }
 
+# Puts a Go program first in PATH: install_go_program NAME PACKAGE VERSION
+install_go_program() {
+    local directory=$tools/$1-$3
+    PATH=$directory:$PATH
+    [[ -x $directory/$1 ]] || { install_go && quietly env GOBIN="$directory" go install "$2@$3"; }
+}
+
+install_nats() {
+    install_go_program nats-server github.com/nats-io/nats-server/v2 "$NATS_VERSION"
+}
+
+install_staticcheck() {
+    install_go_program staticcheck honnef.co/go/tools/cmd/staticcheck "$STATICCHECK_VERSION"
+}
+
 # Sets HELM: install_helm VERSION
 install_helm() {
     local version=$1
@@ -253,6 +271,10 @@ install_proxies() {
     PROXY_LIBRARIES=$usr/lib/$(uname -m)-linux-gnu
     export PROXY_LIBRARIES PATH=$usr/sbin:$PATH
     unpack_debian proxies 'lib(lua5.3-0|opentracing.*|pcre2-8-0)' nginx haproxy
+}
+
+install_traefik() {
+    install_conda traefik "$TRAEFIK_VERSION"
 }
 
 # Sets ETCD_3_4, unless it is set, to the etcd of Debian 12.

@@ -1,4 +1,4 @@
-// Package cluster runs three members on loopback. It is compiled in the modules of etcd and Kubernetes.
+// Package cluster runs members on loopback. It is compiled in the modules of etcd and Kubernetes, and in tests/interop/go.
 package cluster
 
 import (
@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// Size is the number of members.
+	// Size is the usual number of members.
 	Size         = 3
 	startTimeout = 30 * time.Second
 	firstPort    = 12000
@@ -41,11 +41,21 @@ type Member struct {
 // Cluster is a set of members.
 type Cluster []*Member
 
+// NewAddress returns an address for another server beside the members.
+func NewAddress() string {
+	return fmt.Sprint(host, ":", firstPort+usedPorts.Add(3))
+}
+
 // New configures a cluster with its files in directory. Every member gets the flags.
 func New(binary, directory string, flags ...string) Cluster {
+	return NewOfSize(Size, binary, directory, flags...)
+}
+
+// NewOfSize is like New, for any number of members.
+func NewOfSize(size int, binary, directory string, flags ...string) Cluster {
 	var members Cluster
 	var seeds []string
-	for i := range Size {
+	for i := range size {
 		name, port := fmt.Sprint("member-", i), firstPort+usedPorts.Add(3)
 		seeds = append(seeds, fmt.Sprint(host, ":", port+1))
 		members = append(members, &Member{
@@ -58,7 +68,7 @@ func New(binary, directory string, flags ...string) Cluster {
 				"--bind-addr=" + seeds[i],
 				fmt.Sprint("--rpc-port=", port),
 				fmt.Sprint("--metrics-port=", port+2),
-				fmt.Sprint("--bootstrap-expect=", Size),
+				fmt.Sprint("--bootstrap-expect=", size),
 			}, flags...),
 		})
 	}
@@ -120,6 +130,11 @@ func (m *Member) start() error {
 		m.process = process
 	}
 	return err
+}
+
+// Signal sends a signal to a running member, such as one that freezes it.
+func (m *Member) Signal(signal syscall.Signal) error {
+	return m.process.Process.Signal(signal)
 }
 
 // Stop sends a signal and waits for the exit. Any status but 0 is an error.
