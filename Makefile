@@ -84,7 +84,7 @@ bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mok
 	@$(if $(filter slow-% cloud% overload%,$(PARTS)),$(with_tools) install_programs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs ss:iproute2)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate% mirror%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		$(if $(filter mirror%,$(PARTS)),install_etcd_tool etcdctl;) $(if $(filter commands trips-dev,$(PARTS)),install_programs strace:strace;) \
-		$(if $(filter ghz%,$(PARTS)),install_ghz;) $(if $(filter workloads%,$(PARTS)),install_go;) \
+		$(if $(filter ghz%,$(PARTS)),install_ghz;) $(if $(filter workloads%,$(PARTS)),install_go;) $(if $(filter go-%,$(PARTS)),install_go; install_nats;) \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 ##@ Containers and Kubernetes

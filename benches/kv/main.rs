@@ -49,7 +49,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct BenchOptions {
-    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands and mirror]
+    /// Parts and rows to measure [default: all but ghz, workloads, go-client, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands and mirror]
     names: Vec<String>,
     /// Number of rounds [default: 5; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]

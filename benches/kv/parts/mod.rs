@@ -9,6 +9,7 @@ mod deletes;
 mod event;
 mod flags;
 mod ghz;
+mod go_client;
 mod growth;
 mod idle_and_restart;
 mod kubernetes;
@@ -63,6 +64,7 @@ const PARTS: &[BenchPart] = &[
     ghz::PART,
     workloads::PART,
     pipeline::PART,
+    go_client::PART,
     rates::EVERYDAY,
     flags::IO,
     flags::EXECUTORS,
@@ -93,6 +95,7 @@ const PARTS: &[BenchPart] = &[
 const OPTIONAL: &[&str] = &[
     "ghz",
     "workloads",
+    "go-client",
     "restart",
     "secure-shards",
     "cores",
