@@ -44,8 +44,7 @@ pub(super) fn restarted_lease(id: i64, ttl_s: u64, kind: LeaseKind) -> Lease {
 
 /// Returns the time that a lease had left when its backup was made, in milliseconds.
 pub(super) fn left_ms(lease: &Lease) -> u64 {
-    let unstarted_s = lease.ttl_s.saturating_sub(lease.spent_s);
-    lease.left_ms.unwrap_or(unstarted_s.saturating_mul(1000))
+    lease.left_ms.unwrap_or(lease.full_ms())
 }
 
 /// Returns whether the lease of a put at `revision` has an id that a key lease can have by then.

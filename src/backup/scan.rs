@@ -14,7 +14,7 @@ use super::limits::{OversizedKeys, fits_limits, hash};
 use super::source::PartReader;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
-use crate::store::{KEY_LEASE_BYTES, LEASE_BYTES, StateHash, Version};
+use crate::store::{LEASE_BYTES, StateHash, Version};
 use crate::types::{Lease, LeaseKind, StoreFormat};
 
 /// The memory that a key takes in [`LiveKeys`], not counting its name. It includes the extra space
@@ -138,7 +138,7 @@ impl VersionStats {
 
     /// Adds an upper bound for the memory of `count` leases of any kind.
     pub(super) fn estimate_leases(&mut self, count: usize) {
-        self.live_bytes += count * LEASE_BYTES.max(KEY_LEASE_BYTES);
+        self.live_bytes += count * LEASE_BYTES;
     }
 
     /// Adds leases to the statistics. Orphaned ones must precede the versions.
@@ -149,9 +149,9 @@ impl VersionStats {
                     self.ordinary_lease_count += 1;
                     self.live_bytes += LEASE_BYTES;
                 }
-                LeaseKind::Key => self.live_bytes += KEY_LEASE_BYTES,
+                LeaseKind::Key => self.live_bytes += LEASE_BYTES,
                 LeaseKind::Orphaned { revision, .. } => {
-                    *self.orphan_bytes.entry(revision.0).or_default() += KEY_LEASE_BYTES;
+                    *self.orphan_bytes.entry(revision.0).or_default() += LEASE_BYTES;
                 }
             }
         }

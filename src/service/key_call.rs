@@ -30,6 +30,7 @@ use crate::proto::etcdserverpb::request_op::Request as Operation;
 use crate::proto::etcdserverpb::response_op::Response as OperationResult;
 use crate::proto::etcdserverpb::{self as pb, RequestOp};
 use crate::proto::mokv::v1::{AddRequest, RenewRequest};
+use crate::store::parse_number;
 use crate::types::MAX_KEY_BYTES;
 
 /// The maximum number of revisions in one precondition header. Each becomes a compare, and a
@@ -449,7 +450,7 @@ fn revision_in(header: Option<pb::ResponseHeader>) -> i64 {
 /// Returns the number of a key that a numeric comparison has accepted, or `None` if the key is
 /// missing.
 fn number_in(range: &pb::RangeResponse) -> Option<i64> {
-    str::from_utf8(range.kvs.first()?.value.trim_ascii()).ok()?.parse().ok()
+    parse_number(&range.kvs.first()?.value)
 }
 
 /// Returns the TTL that the last operation of a transaction has restarted, if it has.

@@ -68,6 +68,6 @@ fn store_examples() -> [StoreError; StoreError::COUNT - 2] {
         EmptyKey, LongKey(0), KeyNotFound, ValueProvided, LeaseProvided, TooManyOperations, LargeTxn,
         DuplicateKey, InvalidSort, LeaseNotFound, LeaseExists, Compacted, FutureRevision, LargeResponse,
         TooManyQuotas, NotANumber(Box::default()), NumberOverflow(Box::default()), InvalidTtl, TtlWithLease,
-        InvalidVersion,
+        LeaseOfOtherKey, InvalidVersion,
     ]
 }

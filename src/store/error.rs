@@ -82,6 +82,10 @@ pub enum StoreError {
     /// A put has both a TTL and a lease. Use one of them.
     #[error("a put with a ttl gets its own lease, so it cannot have lease or ignore_lease")]
     TtlWithLease,
+    /// A put names the lease of another key with a TTL, while 65,536 leases or more have no keys.
+    /// Grant a lease for both keys.
+    #[error("this lease belongs to another key, and too many leases are unused; grant a new one")]
+    LeaseOfOtherKey,
     /// The version of a put is out of range.
     #[error("the version of a put must be from 1 to 2^62")]
     InvalidVersion,

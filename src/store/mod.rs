@@ -71,7 +71,7 @@ pub use index::key_table::{HasKey, KeyTable};
 pub use index::prefetch::{PREFETCH_KEYS, PrefetchedCommands};
 pub use lease::ExpiredLease;
 pub use lease::key_search::LeaseKeySearch;
-pub use lease::table::{KEY_LEASE_BYTES, LEASE_BYTES};
+pub use lease::table::LEASE_BYTES;
 pub use memory::garbage::StoreGarbage;
 pub use published_changes::PublishedChanges;
 pub use quotas::{MAX_QUOTAS, QuotaUse};
@@ -85,6 +85,7 @@ pub use read::watch_events::{
 };
 pub use read::watch_resume::{ResumeCheck, ResumeOutcome};
 pub use txn::cost_estimate::{TxnCost, max_copied_bytes};
+pub use txn::numbers::parse_number;
 pub use txn::planner::MAX_TXN_VISITS;
 pub use txn::read_only_txn::ReadOnlyTxn;
 pub use txn::validate::{TxnDeletes, TxnLimits, check_range, check_txn, deletes_own_put};

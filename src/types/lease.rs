@@ -62,6 +62,12 @@ impl Lease {
         self.kind != LeaseKind::Ordinary
     }
 
+    /// Returns the time that the lease has left when its time to live starts, in milliseconds.
+    #[must_use]
+    pub fn full_ms(&self) -> u64 {
+        self.ttl_s.saturating_sub(self.spent_s).saturating_mul(1000)
+    }
+
     /// Returns the lowest id of the key leases that are created at `revision`.
     #[must_use]
     pub fn first_id_at(revision: Revision) -> i64 {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mokv::backup::{BackupFormat, save};
-use mokv::store::{KEY_LEASE_BYTES, Store};
+use mokv::store::{LEASE_BYTES, Store};
 use mokv::types::{ClusterId, SnapshotMeta, StoreFormat};
 use mokv_client::{Client, DeleteRangeRequest, PutRequest, TxnRequest};
 use mokv_test_support::backup::start_from;
@@ -221,7 +221,7 @@ async fn du_counts_the_lease_of_a_deleted_key_as_history() -> TestResult {
         let json: Value = run(&cluster, "du -o json").await.ok().parse()?;
         Ok(["lease_bytes", "history_bytes"].map(|name| json[name].as_u64()))
     };
-    let bytes = (SESSIONS * KEY_LEASE_BYTES) as u64;
+    let bytes = (SESSIONS * LEASE_BYTES) as u64;
 
     put_sessions(&client).await?;
     let [leases, history] = usage().await?;

@@ -5,7 +5,7 @@ use crate::backup::plan::plan;
 use crate::backup::scan::BackupScan;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use crate::store::{KEY_LEASE_BYTES, LEASE_BYTES};
+use crate::store::LEASE_BYTES;
 use crate::types::{LeaseCommand, LeaseKind};
 
 /// Applies the commands of `script`, each of which takes one revision.
@@ -145,12 +145,10 @@ fn the_id_of_a_lease_means_nothing_in_an_archive_of_etcd() {
 #[test]
 fn key_leases_count_toward_the_memory_but_not_toward_the_limit_on_leases() {
     let count = Lease::MAX_COUNT + 1;
-    for (kind, bytes, is_accepted) in
-        [(LeaseKind::Key, KEY_LEASE_BYTES, true), (LeaseKind::Ordinary, LEASE_BYTES, false)]
-    {
+    for (kind, is_accepted) in [(LeaseKind::Key, true), (LeaseKind::Ordinary, false)] {
         let mut scan = BackupScan::default();
         (0..count).for_each(|_| scan.stats.add_leases(&[Lease { kind, ..LEASE }]));
-        assert_eq!(scan.stats.live_bytes, count * bytes);
+        assert_eq!(scan.stats.live_bytes, count * LEASE_BYTES);
         assert_eq!(plan(&scan, &member(usize::MAX)).is_ok(), is_accepted);
     }
 }

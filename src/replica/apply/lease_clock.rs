@@ -6,8 +6,9 @@
 //! renew: without a leader, while the log accepts no tick or applies it late, and while the process
 //! is paused.
 //!
-//! The TTL of a renewed lease counts from the next tick. The leader logs all queued renewals before
-//! each tick, so no lease expires while its renewal waits at the leader.
+//! The TTL of a renewed lease counts from the next tick. The leader logs all queued `Renew` commands
+//! before each tick, so no lease expires while such a renewal waits at the leader. A renewal in a
+//! transaction waits like any other write.
 
 use super::StoreApplier;
 use crate::replica::context::ReplicaContext;
@@ -68,7 +69,7 @@ impl<R> StoreApplier<R> {
         let LeaseClock { logged_ms, elapsed_ms, .. } = self.lease_clock;
         let unlogged_ms = (logged_ms + elapsed_ms).saturating_sub(self.store.lease_time_ms());
         let left_ms = lease.left_ms.map(|left_ms| left_ms.saturating_sub(unlogged_ms));
-        let max_ms = lease.ttl_s.saturating_sub(lease.spent_s).saturating_mul(1000);
+        let max_ms = lease.full_ms();
         left_ms.map_or(max_ms, |left_ms| left_ms.min(max_ms)).saturating_sub(1)
     }
 

@@ -41,6 +41,9 @@ const COUNT_INTERVAL_MS: u64 = 300_000;
 /// still be resumed. A client that loses its member is assumed to resume its watches at another one
 /// within this time.
 const FORECAST_MS: u64 = 30_000;
+/// An automatic compaction drops about this many leases of deleted keys at most, because writes wait
+/// for that. Further compactions follow.
+const MAX_DROPPED_LEASES: usize = 16 << 10;
 /// The least interval between two steps of freeing compacted history, which leaves the rest of the
 /// time to clients.
 const TRIM_INTERVAL_MS: u64 = 2;
@@ -102,6 +105,7 @@ impl<R> StoreApplier<R> {
         let max_bytes = self.max_history_bytes(limit_bytes, capacity, cx.config);
         let target = self.compaction_target(&cluster_space, max_bytes, cx.config);
         if target > self.store.compacted() && !requests.has_maintenance_command() {
+            let target = self.store.limit_compaction(target, MAX_DROPPED_LEASES);
             requests.write_maintenance(&Command::Compact(target), now_ms);
         }
     }

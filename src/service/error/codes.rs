@@ -53,6 +53,7 @@ pub(super) fn store_code(error: &StoreError) -> GrpcCode {
         }
         StoreError::LargeResponse
         | StoreError::TooManyQuotas
+        | StoreError::LeaseOfOtherKey
         | StoreError::PrefixQuotaExceeded(_) => GrpcCode::ResourceExhausted,
         StoreError::EmptyKey
         | StoreError::LongKey(_)

@@ -9,8 +9,7 @@ use crate::types::{Lease, LeaseKind, Revision};
 /// Returns the payload of a frame of ordinary leases. A key lease is written as an ordinary one.
 pub(super) fn encode_ordinary(leases: &[&Lease]) -> Vec<u8> {
     let numbers = |lease: &&Lease| {
-        let shortened = (lease.spent_s > 0).then(|| lease.ttl_s.saturating_sub(lease.spent_s));
-        let left_ms = lease.left_ms.or(shortened.map(|left_s| left_s.saturating_mul(1000)));
+        let left_ms = lease.left_ms.or((lease.spent_s > 0).then(|| lease.full_ms()));
         [lease.id.cast_unsigned(), lease.ttl_s, left_ms.unwrap_or(0)]
     };
     leases.iter().flat_map(numbers).flat_map(u64::to_le_bytes).collect()

@@ -227,7 +227,7 @@ impl Store {
             //    watchers. The first `released_count` events of the queue are already released.
             //    `last_released` records up to which revision watchers can no longer get previous
             //    values.
-            // 3. Free one of the `abandoned` versions. They were set aside for a snapshot or backup
+            // 3. Free some of the versions and leases that were set aside for a snapshot or backup
             //    that ended before it read them.
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first_kept) {
                 self.free_trimmed_event(&event);
@@ -238,7 +238,7 @@ impl Store {
                 self.free_older(&event, |older| older.revision() < event.revision());
                 self.retention.released_count += 1;
                 self.retention.last_released = self.retention.last_released.max(event.revision());
-            } else if !pinned_versions::free_one(&mut self.retention.abandoned) {
+            } else if !self.retention.free_abandoned() {
                 return false;
             }
             self.work.charge(1);

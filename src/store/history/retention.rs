@@ -17,7 +17,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
-use super::pinned_versions::PinnedVersions;
+use super::pinned_versions::{self, PinnedVersions};
+use crate::store::lease::table::LeaseSnapshot;
 use crate::store::{ReaderKind, Version, WatchedHistory};
 use crate::types::Revision;
 
@@ -84,6 +85,9 @@ pub(in crate::store) struct HistoryRetention {
     /// `Store::trim` frees them in small steps, because dropping them all at once could block the
     /// store's thread.
     pub(in crate::store) abandoned: Vec<PinnedVersions>,
+    /// The leases that each view has yet to return, by the id of its pin. If the view ends early,
+    /// `Store::trim` frees them in small steps.
+    pub(in crate::store) unread_leases: BTreeMap<u64, LeaseSnapshot>,
 }
 
 /// Describes the part of the history that one reader needs, and that therefore must not be freed.
@@ -244,6 +248,19 @@ impl HistoryRetention {
     pub(in crate::store) fn unpin(&mut self, pin: u64) {
         self.pins.remove(&pin);
         self.abandoned.extend(self.pinned_versions.remove(&pin));
+    }
+
+    /// Frees a little of what the views that have ended left unread. Returns false if nothing is
+    /// left.
+    pub(super) fn free_abandoned(&mut self) -> bool {
+        let ended = self.unread_leases.iter_mut().find(|(pin, _)| !self.pins.contains_key(pin));
+        let Some((&pin, leases)) = ended else {
+            return pinned_versions::free_one(&mut self.abandoned);
+        };
+        if !leases.discard_chunk() {
+            self.unread_leases.remove(&pin);
+        }
+        true
     }
 
     /// Cancels the readers that keep at least `max_bytes` of compacted history from being freed, by

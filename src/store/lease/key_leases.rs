@@ -13,9 +13,14 @@
 //! An *orphaned* lease is part of the history. While the key's old version can be read, the command
 //! `mokv undo` can restore it with this lease, and the archiver can look up its TTL.
 
-use super::table::{AttachedKeys, KEY_LEASE_BYTES, LeaseEntry, LeaseTable, RENEWED};
+use super::table::{AttachedKeys, LEASE_BYTES, LeaseEntry, LeaseTable, RENEWED};
 use crate::store::{ApplyOutcome, CommandEffect, PausedCommand, Store, StoreError};
 use crate::types::{Lease, LeaseKind, Revision};
+
+/// A key lease cannot become an ordinary one while this many ordinary leases have no keys. The
+/// limits on grants do not see such a change, so a user could otherwise fill the store with empty
+/// leases that no quota counts.
+const MAX_EMPTY_LEASES_FOR_SHARING: usize = 1 << 16;
 
 /// The TTL that a put gives its key.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +70,24 @@ impl Store {
         id
     }
 
+    /// Checks that a put may attach `key` to the lease `id`.
+    pub(in crate::store) fn check_attach(&self, key: &[u8], id: i64) -> Result<(), StoreError> {
+        let LeaseEntry { keys, .. } = self.leases.by_id.get(id).ok_or(StoreError::LeaseNotFound)?;
+        let is_allowed = self.leases.counts.empty < MAX_EMPTY_LEASES_FOR_SHARING
+            || matches!(keys, AttachedKeys::Ordinary(_))
+            || keys.accepts_as_own(key);
+        is_allowed.ok_or(StoreError::LeaseOfOtherKey)
+    }
+
+    /// Returns `target`, or an earlier revision if compacting up to it would drop more than about
+    /// `max_leases` orphaned leases.
+    #[must_use]
+    pub fn limit_compaction(&self, target: Revision, max_leases: usize) -> Revision {
+        let orphaned = self.leases.orphans.iter().map(|((revision, _), ())| *revision);
+        let last = orphaned.take_while(|revision| *revision < target).nth(max_leases);
+        last.map_or(target, |last| last.max(self.compacted().next()).min(target))
+    }
+
     /// Restarts the TTL of a lease. Returns that TTL, or `None` if there is no such lease.
     pub(in crate::store) fn renew_lease(&mut self, id: i64) -> Option<u64> {
         self.leases.reschedule(id, RENEWED)
@@ -81,7 +104,7 @@ impl Store {
     pub(super) fn change_leases(&mut self, change: impl FnOnce(&mut LeaseTable)) {
         let before = self.leases.orphans.len();
         change(&mut self.leases);
-        self.retention.add_history((self.leases.orphans.len() - before) * KEY_LEASE_BYTES);
+        self.retention.add_history((self.leases.orphans.len() - before) * LEASE_BYTES);
     }
 
     /// Drops the leases that were orphaned up to `revision`, and then finishes the compaction of
@@ -101,7 +124,7 @@ impl Store {
             && result != Err(StoreError::FutureRevision)
         {
             self.leases.orphans.remove((orphaned_at, id));
-            self.retention.history_bytes -= KEY_LEASE_BYTES;
+            self.retention.history_bytes -= LEASE_BYTES;
             if let Some(record) = self.leases.by_id.get(id)
                 && let AttachedKeys::Orphaned { revision: lost_at, .. } = record.keys
                 && lost_at == orphaned_at

@@ -27,11 +27,9 @@ pub(super) const LAST_TIME_MS: u64 = RENEWED / 2;
 /// The sentinel expiry time of a lease that is being revoked. It sorts first, and counts as already
 /// expired.
 pub(super) const REVOKED: u64 = 0;
-/// The memory of an ordinary lease: its entries in the indexes by id and by expiry, and the copy
+/// The memory of a lease: its entries in the indexes by id and by expiry, and the copy
 /// that a running snapshot may hold.
 pub const LEASE_BYTES: usize = 128;
-/// The memory of a key lease, which includes the reference to its key.
-pub const KEY_LEASE_BYTES: usize = LEASE_BYTES;
 /// The memory of one entry in the index of keys attached to leases.
 const ATTACHED_BYTES: usize = 32;
 
@@ -218,8 +216,7 @@ impl LeaseTable {
 
     /// Returns the memory of the leases, except the orphaned ones, which count as history.
     pub(in crate::store) fn memory_bytes(&self) -> usize {
-        (self.counts.empty + self.counts.in_use) * LEASE_BYTES
-            + self.counts.own * KEY_LEASE_BYTES
+        (self.counts.empty + self.counts.in_use + self.counts.own) * LEASE_BYTES
             + self.keys.len() * ATTACHED_BYTES
             + self.claims.memory_bytes()
             + self.owners.memory_bytes()
@@ -349,6 +346,11 @@ impl LeaseSnapshot {
         }
         leases
     }
+
+    /// Frees a few leases. Returns false if none was left.
+    pub(in crate::store) fn discard_chunk(&mut self) -> bool {
+        self.by_id.take_first_chunk().is_some()
+    }
 }
 
 impl LeaseEntry {
@@ -393,7 +395,7 @@ impl AttachedKeys {
     }
 
     /// Returns whether this is a key lease that stays one if it gets `key`.
-    fn accepts_as_own(&self, key: &[u8]) -> bool {
+    pub(super) fn accepts_as_own(&self, key: &[u8]) -> bool {
         match self {
             AttachedKeys::Ordinary(_) => false,
             AttachedKeys::Own(own) => own.as_ref().is_none_or(|own| own.key() == key),

@@ -23,7 +23,6 @@ use bytes::Bytes;
 
 use crate::store::history::pinned_versions::PinnedVersions;
 use crate::store::history::retention::RevisionPin;
-use crate::store::lease::table::LeaseSnapshot;
 use crate::store::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::{
     AuthSnapshotPart, ClaimSnapshotPart, Lease, Revision, SnapshotSection, StoreFormat,
@@ -47,8 +46,6 @@ pub struct StoreView {
     /// True if the view is for a snapshot or backup, and has yet to return some of the history of
     /// puts and deletes, which follows the keys.
     has_events: bool,
-    /// The leases that are left to return. They precede the keys.
-    leases: LeaseSnapshot,
     /// The users and roles that are left to return. They precede everything else.
     auth: Vec<AuthSnapshotPart>,
     /// The snapshot sections with quotas and lease owners that are left to return. They precede the
@@ -200,7 +197,6 @@ impl Store {
             revision,
             next: Some(Vec::new()),
             has_events: false,
-            leases: LeaseSnapshot::default(),
             auth: Vec::new(),
             sections: Vec::new(),
             unsummarized: None,
@@ -211,12 +207,13 @@ impl Store {
     /// Opens a view of the keys at `revision`, and of the current leases, users, quotas and lock
     /// claims.
     fn open_with_leases(&mut self, revision: Revision, kind: ReaderKind) -> StoreView {
+        let keys = self.open_keys(revision, kind);
+        self.retention.unread_leases.insert(keys.pin, self.leases.snapshot());
         StoreView {
-            leases: self.leases.snapshot(),
             auth: self.auth.snapshot_parts(),
             sections: self.sections(),
             claims: self.leases.claims.snapshot_parts(),
-            ..self.open_keys(revision, kind)
+            ..keys
         }
     }
 
@@ -295,9 +292,12 @@ impl Store {
         if let Some(part) = view.auth.pop() {
             return Some(ViewPage { auth: Some(Box::new(part)), ..page });
         }
-        page.leases = view.leases.take(PAGE_LEASES);
-        if !page.leases.is_empty() {
-            return Some(page);
+        if let Some(unread) = self.retention.unread_leases.get_mut(&view.pin) {
+            page.leases = unread.take(PAGE_LEASES);
+            if !page.leases.is_empty() {
+                return Some(page);
+            }
+            self.retention.unread_leases.remove(&view.pin);
         }
         if let Some(part) = view.sections.pop() {
             return Some(ViewPage { section: Some(part), ..page });

@@ -206,12 +206,12 @@ fn the_memory_of_a_key_lease_moves_to_the_history_with_its_key() {
     plain.apply(&set("k", ""));
     let mut store = latest_format_store();
     store.apply(&put_ttl("k", 60));
-    assert_eq!((store.lease_bytes(), store.empty_lease_bytes()), (KEY_LEASE_BYTES, 0));
+    assert_eq!((store.lease_bytes(), store.empty_lease_bytes()), (LEASE_BYTES, 0));
 
     plain.apply(&delete("k"));
     store.apply(&delete("k"));
     assert_eq!((store.lease_count(), store.present_bytes()), (1, plain.present_bytes()));
-    assert!(store.history_bytes() >= plain.history_bytes() + KEY_LEASE_BYTES);
+    assert!(store.history_bytes() >= plain.history_bytes() + LEASE_BYTES);
     assert_compaction_frees_all_leases(&mut store);
 }
 
@@ -280,4 +280,40 @@ proptest! {
             assert_compaction_frees_all_leases(&mut member);
         }
     }
+}
+
+#[test]
+fn a_key_lease_is_not_shared_while_many_leases_are_unused() {
+    let mut store = latest_format_store();
+    store.apply(&put_ttl("a", 60));
+    let id = store.get(b"a").unwrap().fields().lease;
+    (1..=65_536).for_each(|id| drop(store.apply(&grant(id, 60))));
+    assert_eq!(store.apply(&attach("b", id)).result, Err(StoreError::LeaseOfOtherKey));
+
+    store.apply(&delete("a"));
+    for (key, lease) in [("a", id), ("c", 1), ("b", id)] {
+        assert!(store.apply(&attach(key, lease)).result.is_ok(), "{key}");
+    }
+    assert_eq!(store.ordinary_lease_count(), 65_537);
+}
+
+#[test]
+fn a_limited_compaction_drops_few_leases_and_always_advances() {
+    let mut store = with_ttl_keys(10);
+    (0..10).for_each(|key| drop(store.apply(&delete(&format!("k{key:05}")))));
+    let left = [(); 4].map(|()| {
+        store.apply(&Command::Compact(store.limit_compaction(store.revision(), 2)));
+        store.lease_count()
+    });
+    assert_eq!((left, store.compacted()), ([7, 4, 1, 0], store.revision()));
+}
+
+#[test]
+fn the_leases_of_a_view_that_ends_early_are_freed_in_steps() {
+    let mut store = with_ttl_keys(30_000);
+    let view = store.open_snapshot(ReaderKind::Backup);
+    assert!(!store.trim(), "an open view keeps its leases");
+    store.close(&view);
+    assert!(std::iter::from_fn(|| store.trim().then_some(())).count() > 1);
+    assert!(store.retention.unread_leases.is_empty());
 }

@@ -8,7 +8,7 @@
 
 pub(super) mod compare;
 pub(super) mod cost_estimate;
-mod numbers;
+pub(super) mod numbers;
 pub(super) mod planner;
 mod puts;
 pub(super) mod read_only_txn;

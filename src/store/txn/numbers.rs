@@ -20,9 +20,8 @@ impl Store {
         self.verify_version(version);
         self.work.charge(version.value_bytes() / VISIT_BYTES);
 
-        let text = str::from_utf8(version.value().trim_ascii()).ok();
-        let number = text.and_then(|digits| digits.parse().ok());
-        number.ok_or_else(|| StoreError::NotANumber(error_key(version.key())))
+        parse_number(version.value())
+            .ok_or_else(|| StoreError::NotANumber(error_key(version.key())))
     }
 
     /// Returns the value that `add` gives its key, whose version is `current`.
@@ -34,6 +33,12 @@ impl Store {
         let sum = self.number_in(current)?.checked_add(add.amount);
         sum.ok_or_else(|| StoreError::NumberOverflow(error_key(&add.key)))
     }
+}
+
+/// Returns the number in a value, or `None` if it is not one.
+#[must_use]
+pub fn parse_number(value: &[u8]) -> Option<i64> {
+    str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
 }
 
 /// Returns the length of `number` in decimal.

@@ -354,8 +354,10 @@ impl TxnPlanner {
         let read_bytes = previous.filter(|_| reads_previous).map_or(0, Version::payload_bytes);
         self.charge(read_bytes / VISIT_BYTES)?;
 
-        if put.lease != 0 && store.lease(put.lease).is_none() {
-            self.record_error(StoreError::LeaseNotFound);
+        if put.lease != 0
+            && let Err(error) = store.check_attach(&put.key, put.lease)
+        {
+            self.record_error(error);
         }
         if (put.ignore_value || put.ignore_lease) && previous.is_none() {
             self.record_error(StoreError::KeyNotFound);
