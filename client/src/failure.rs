@@ -159,6 +159,11 @@ impl Error {
         self.has_reason(ErrorReason::PrefixQuota)
     }
 
+    /// Returns whether the server lacked space, or a limit was reached. Nothing was changed.
+    pub(crate) fn is_resource_exhausted(&self) -> bool {
+        matches!(self, Error::Other { code, .. } if code == "RESOURCE_EXHAUSTED")
+    }
+
     /// Returns whether a key, lease, lock or member is missing. Nothing was changed.
     #[must_use]
     pub fn is_not_found(&self) -> bool {

@@ -246,7 +246,7 @@ impl<'a> QueryParameters<'a> {
 
     /// Parses the time to live that a write gives its key, if it has one.
     fn ttl_s(&self) -> Result<Option<i64>, String> {
-        self.get("ttl", "give whole seconds from 1, such as 30s or 1h", |text| {
+        self.get("ttl", "give whole seconds from 1 to 9000000000, such as 30s or 1h", |text| {
             let ms = milliseconds(text).filter(|ms| ms.is_multiple_of(1000))?;
             i64::try_from(ms / 1000)
                 .ok()

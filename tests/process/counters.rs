@@ -434,3 +434,19 @@ async fn set_get_and_txn_give_keys_a_ttl_and_renew_them() -> TestResult {
     assert_eq!(minutes_left(&client, "new").await?, Some(30));
     Ok(())
 }
+
+#[tokio::test]
+async fn a_full_store_still_reports_that_an_add_was_applied() -> TestResult {
+    let mut cluster = Cluster::empty();
+    cluster.settings = "quota-bytes: 20000\n".to_owned();
+    let cluster = cluster.grow(1).await;
+    let client = cluster.client();
+    client.add_with("n", 7, once("first")).await?;
+    client.set("large", vec![0; 30_000]).await?;
+
+    let rejected = client.add_with("n", 7, once("second")).await;
+    assert_matches!(rejected, Err(Error::Other { code, .. }) if code == "RESOURCE_EXHAUSTED");
+    let repeated = client.add_with("n", 7, once("first")).await?;
+    assert_matches!(repeated, AddOutcome::AlreadyApplied { sum: Some(7), .. });
+    Ok(())
+}

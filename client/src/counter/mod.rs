@@ -152,10 +152,16 @@ impl Client {
     /// Executes the transaction of an add, unless its receipt exists.
     async fn add_once(&self, add: TxnRequest, receipt: &AddReceipt) -> Result<AddOutcome, Error> {
         let attempts = self.txn_with_kind(CallKind::DeduplicatedWrite, receipt.guard(add));
-        let response =
-            timeout(receipt.max_retry_time(), attempts).await.map_err(|_elapsed| {
-                Error::OutcomeUnknown { message: "no member answered in time".to_owned() }
-            })??;
+        let result = timeout(receipt.max_retry_time(), attempts).await.map_err(|_elapsed| {
+            Error::OutcomeUnknown { message: "no member answered in time".to_owned() }
+        })?;
+        let response = match result {
+            // A full store rejects a transaction with a put, even if that branch would not run.
+            Err(error) if error.is_resource_exhausted() => Some(self.txn(receipt.lookup()).await?)
+                .filter(|found| !found.succeeded)
+                .ok_or(error)?,
+            result => result?,
+        };
         if response.succeeded {
             return outcome_of(response.inner().next().ok_or_else(incomplete_response)?);
         }

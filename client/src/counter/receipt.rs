@@ -76,9 +76,14 @@ impl AddReceipt {
     /// Nests the transaction of the add in one that lets it run only once.
     pub(super) fn guard(&self, add: TxnRequest) -> TxnRequest {
         let put = |outcome| PutRequest::new(&self.key, self.value(outcome)).with_ttl(self.ttl);
+        self.lookup().then(add.then(put(ADDED)).otherwise(put(REJECTED)))
+    }
+
+    /// Returns a transaction that succeeds if the receipt is missing. Otherwise it reads and renews
+    /// the receipt, and reads the counter.
+    pub(super) fn lookup(&self) -> TxnRequest {
         TxnRequest::new()
             .when(Compare::absent(&self.key))
-            .then(add.then(put(ADDED)).otherwise(put(REJECTED)))
             .otherwise(RangeRequest::new(&self.key))
             .otherwise(RenewRequest::new(&self.key))
             .otherwise(self.read_counter())

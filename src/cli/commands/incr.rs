@@ -18,7 +18,8 @@ with revision 0, and exits with 1.
 
 A write with an unknown outcome is not repeated, and exits with 4. With --idempotency-key it is \
 repeated until --timeout, and you may run the command again: for a day, the key mokv/receipts/ID \
-records its outcome. That option and --ttl do not work on etcd, or before an upgrade from 0.12.0 is \
+records its outcome, so the user needs permission to read and write that key. A repeat reports the \
+first outcome, also if that was out of bounds, and prints no sum if that revision is compacted. That option and --ttl do not work on etcd, or before an upgrade from 0.12.0 is \
 finalized.";
 
 /// Adds to the number in a key.

@@ -157,10 +157,11 @@ impl JsonDecoder {
     }
 }
 
-/// Translates the JSON request of `method` to its protobuf encoding. Unknown fields are ignored.
+/// Translates the JSON request of `method` to its protobuf encoding. Unknown fields are ignored, as
+/// in etcd, except in mökv's own transactions, where a misspelt `ttl` would keep a key for ever.
 fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
     let request = request_type(method);
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    let options = DeserializeOptions::new().deny_unknown_fields(method == Method::ExtendedTxn);
     let text = &mut serde_json::Deserializer::from_slice(json);
     let mut message = DynamicMessage::deserialize_with_options(request.clone(), text, &options);
 
