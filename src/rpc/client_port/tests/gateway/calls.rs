@@ -165,6 +165,7 @@ fn only_the_extended_method_takes_an_add_or_a_time_to_live() {
     let add = r#"{"success":[{"request_add":{"key":"YQ==","amount":-7,"ttl":60}}]}"#;
     assert_eq!(client.post("kv/txn", add).failure(), (400, 3));
     assert_eq!(client.post("kv/put", r#"{"key":"YQ==","ttl":60}"#).failure(), (400, 3));
+    assert_eq!(client.post("mokv/txn", &add.replace("ttl", "tll")).failure(), (400, 3));
     assert_eq!(client.post("mokv/txn", add).success()["responses"][0]["response_add"]["sum"], "-7");
 
     let stored = client.post("kv/range", KEY).success();
