@@ -46,6 +46,7 @@ use super::paths::{DirPrefix, MAX_ATTEMPTS};
 use super::plan::{DELETE, ExcessivePrune, FileChange, LeasedKeyError, PushPlan};
 use super::source::{self, PushDirectory};
 use crate::backup::undo::UndoRange;
+use crate::cli::bulk::quota_phase::QuotaPhase;
 use crate::cli::bulk::request_window::{BatchError, BatchedWrite, write_all};
 use crate::cli::bulk::txn_limits::{
     MAX_BATCH_BYTES, MAX_BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn,
@@ -144,9 +145,8 @@ struct DirectoryPusher<'a> {
     unconfirmed_base: Option<u64>,
     /// The range of revisions that contains all applied changes, for the printed undo command.
     written_range: Cell<Option<UndoRange>>,
-    /// True once a quota has rejected a write. The changes that use no extra space are then written
-    /// first.
-    is_quota_full: bool,
+    /// The phase in which `--split` begins. It changes once a quota has rejected a write.
+    first_phase: QuotaPhase,
 }
 
 pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
@@ -167,7 +167,7 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             unconfirmed_error: RefCell::default(),
             unconfirmed_base: None,
             written_range: Cell::default(),
-            is_quota_full: false,
+            first_phase: QuotaPhase::Unordered,
         };
 
         let Err(error) = pusher.push_until_equal().await else {
@@ -278,7 +278,7 @@ impl DirectoryPusher<'_> {
                 Ok(PushTxnOutcome::Outdated) => false,
                 Ok(PushTxnOutcome::TooLarge) => self.write_split(changes).await?,
                 Err(error) if self.args.split && error.is_prefix_quota_exceeded() => {
-                    self.is_quota_full = true;
+                    self.first_phase = QuotaPhase::Freeing;
                     self.write_split(changes).await?
                 }
                 Err(error) => return Err(error.into()),
@@ -427,18 +427,17 @@ impl DirectoryPusher<'_> {
 
         // Write the puts before the deletes, so that a renamed file is always readable under one of
         // its keys. If a quota is full, write the changes that use no extra space first instead.
-        let is_early = |change: &FileChange| {
-            if self.is_quota_full { !change.grows } else { change.value.is_some() }
+        let is_early = |change: &FileChange| match self.first_phase {
+            QuotaPhase::Unordered => change.value.is_some(),
+            phase => phase.admits(change.grows),
         };
         let (early, late): (Vec<_>, Vec<_>) = changes.iter().cloned().partition(is_early);
         for changes in [early, late] {
             match self.write_in_batches(changes).await {
                 Ok(PushTxnOutcome::Accepted) => {}
                 Ok(_) => return Ok(false),
-                Err(CliError::Client(error))
-                    if error.is_prefix_quota_exceeded() && !self.is_quota_full =>
-                {
-                    self.is_quota_full = true;
+                Err(CliError::Client(error)) if error.is_prefix_quota_exceeded() => {
+                    self.first_phase = self.first_phase.after_rejection().ok_or(error)?;
                     return Ok(false);
                 }
                 Err(error) => return Err(error),

@@ -23,6 +23,7 @@ use mokv_client::{
 };
 
 use crate::backup::undo::{UndoAction, UndoPolicy, UndoStep};
+use crate::cli::bulk::quota_phase::QuotaPhase;
 use crate::cli::bulk::request_window::{BatchError, BatchedWrite, write_all};
 use crate::cli::bulk::txn_limits::{
     MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since,
@@ -85,42 +86,41 @@ pub(super) async fn write(
     policy: UndoPolicy,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let is_quota_full = match write_at_once(client, steps).await {
+    let mut phase = match write_at_once(client, steps).await {
         Ok(Some(revision)) => {
             progress.add(steps.iter().filter(|step| step.action.is_write()).count(), revision);
             return Ok(());
         }
-        Ok(None) => false,
-        Err(error) if error.is_prefix_quota_exceeded() => true,
+        Ok(None) => QuotaPhase::Unordered,
+        Err(error) if error.is_prefix_quota_exceeded() => QuotaPhase::Freeing,
         Err(error) => return Err(error.into()),
     };
 
     let bar = key_progress_bar(Some(steps.len() as u64));
     let mut pending =
         Vec::from_iter(steps.iter_mut().map(|step| PendingUndoStep { step, is_done: false }));
-    let mut write_matching = async |is_wanted: fn(&UndoStep) -> bool| {
-        let wanted =
-            pending.iter_mut().filter(|candidate| !candidate.is_done && is_wanted(candidate.step));
-        write_all(wanted, timeout, async |batch| {
+    loop {
+        let wanted = pending
+            .iter_mut()
+            .filter(|candidate| !candidate.is_done && phase.admits(candidate.step.grows));
+        let written = write_all(wanted, timeout, async |batch| {
             write_batch(client, batch, progress, policy).await?;
             batch.iter_mut().for_each(|written_step| written_step.is_done = true);
             bar.inc(batch.len() as u64);
             Ok(())
         })
-        .await
-    };
+        .await;
 
-    if !is_quota_full {
-        match write_matching(|_| true).await {
-            Err(CliError::Client(error)) if error.is_prefix_quota_exceeded() => {}
-            written => return written,
-        }
+        let next = match &written {
+            Ok(()) => phase.after_completion(),
+            Err(CliError::Client(error)) if error.is_prefix_quota_exceeded() => {
+                phase.after_rejection()
+            }
+            Err(_) => None,
+        };
+        let Some(next) = next else { return written };
+        phase = next;
     }
-
-    // The storage quota of a key prefix has rejected a write. Make the deletes and the puts that do
-    // not enlarge a value first, because they may free the space that the other puts need.
-    write_matching(|step| !step.grows).await?;
-    write_matching(|step| step.grows).await
 }
 
 /// Tries to revert all keys atomically, in one transaction, and returns its revision. Returns
