@@ -96,6 +96,7 @@ const PURE: &[&str] = &[
     "src/replica",
     "src/backup",
     "src/service",
+    "src/cli/commands/mirror/machine",
     "sim/src",
     "sim/checker/src",
 ];

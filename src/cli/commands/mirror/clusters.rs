@@ -1,349 +1,385 @@
-//! Implements the calls of `mokv mirror` against real clusters, and rewrites the key prefix between
-//! them. The mirror copies keys from the *source* cluster to the *target* cluster.
-//!
-//! A *listing* reads all keys of the source at one revision. The mirror needs a new one whenever it
-//! cannot read the next changes from the source's history. A *probe* is a minimal read, made only
-//! to learn a cluster's id and revision.
+//! Executes the calls and the streams of `mokv mirror` against the two clusters, and repeats them
+//! during an outage.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use mokv_client::etcdserverpb::{RangeResponse, ResponseHeader, TxnResponse};
 use mokv_client::{
     Client, Error, Event, KeyValue, Keys, RangeRequest, TxnRequest, WatchCreateRequest, WatchError,
 };
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::environment::{
-    MirrorEnvironment, MirrorError, MirrorStream, SourceListing, SourceUpdate,
+use super::machine::messages::{
+    ClusterPosition, MirrorInput, MirrorStream, MirroredLease, RollbackQuery,
 };
-use super::ledger::MirroredChange;
-use crate::cli::exit::{failed, note, warning};
+use crate::cli::bulk::request_window::CallLimiter;
+use crate::cli::exit::{CliError, CliExitCode, warning};
 
-/// If the watch on the source cluster delivers no event for this long, the mirror takes the
-/// revision of the watch's last progress notification. Its position thus keeps advancing while the
-/// mirrored keys are idle, and it is less likely to fall behind a compaction.
+/// The delay before a call is repeated during an outage, and before a lost stream is reported.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The minimum time between two warnings about the outage of one cluster.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// How many times a call is still repeated once the mirror is stopping. A leader election causes
+/// one failure, which should not fail the mirror.
+const MAX_RETRIES_WHILE_STOPPING: u32 = 2;
+/// If the watch delivers no event for this long, the mirror takes the revision of its last progress
+/// notification. Its position thus advances while the mirrored keys are idle, and it is less likely
+/// to fall behind a compaction.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// When the mirror has to read all keys of the source cluster again, at least one in this many of
-/// the keys that it has copied must still exist there. Otherwise it fails, instead of deleting the
-/// missing keys in the target cluster.
-///
-/// This detects a source etcd that was rebuilt without its data. Such an etcd keeps its cluster id.
-/// Once it has also compacted past the last revision that the mirror read, the missing keys are the
-/// only sign of the loss.
-const MIN_KEPT_DIVISOR: usize = 16;
+/// The time to live in the target for a lease that has already ended in the source. It can be
+/// short, because the deletes of its keys will arrive soon.
+const ENDED_LEASE_TTL: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum MirrorSide {
+    Source,
+    Target,
+}
+
+/// The mirrored keys in one cluster.
+pub(super) struct MirrorCluster {
+    pub(super) side: MirrorSide,
+    pub(super) client: Client,
+    pub(super) keys: Keys,
+    pub(super) is_stopping: Cell<bool>,
+    /// Limits the concurrent calls for single keys and leases.
+    calls: CallLimiter,
+    last_warning: Cell<Option<Instant>>,
+}
 
 pub(super) struct MirrorClusterPair {
     pub(super) source: MirrorCluster,
     pub(super) target: MirrorCluster,
-    pub(super) started_at: Instant,
 }
 
-#[derive(Clone)]
-pub(super) struct MirrorCluster {
-    pub(super) client: Client,
-    pub(super) prefix: Bytes,
-    /// The cluster id at the start of the mirror. A different id later means that the cluster was
-    /// replaced.
-    pub(super) id: u64,
-}
-
-/// Replaces the prefix `from` by `to` at the start of a key.
-#[derive(Clone)]
-struct PrefixRewrite {
-    from: Bytes,
-    to: Bytes,
-}
-
-impl PrefixRewrite {
-    fn rewrite_key(&self, key: Bytes) -> Bytes {
-        let PrefixRewrite { from, to } = self;
-        if from == to { key } else { [to, &key[from.len()..]].concat().into() }
-    }
-
-    fn to_put(&self, KeyValue { key, value, lease, .. }: KeyValue) -> MirroredChange {
-        MirroredChange { key: self.rewrite_key(key), value: Some(value), lease }
-    }
-
-    fn to_update(&self, events: Vec<Event>) -> SourceUpdate {
-        let revision = events.last().map_or(0, Event::revision);
-        let change = |event: Event| {
-            let revision = event.revision();
-            let is_delete = event.is_delete();
-            let put = self.to_put(event.kv.unwrap_or_default());
-            (
-                revision,
-                if is_delete { MirroredChange { value: None, lease: 0, ..put } } else { put },
-            )
-        };
-        SourceUpdate { changes: events.into_iter().map(change).collect(), revision }
-    }
+fn is_outage(error: &Error) -> bool {
+    CliExitCode::from(error) == CliExitCode::Unavailable
 }
 
 impl MirrorCluster {
-    fn keys(&self) -> Keys {
-        Keys::prefix(&self.prefix)
+    pub(super) fn new(side: MirrorSide, client: Client, prefix: &str) -> MirrorCluster {
+        MirrorCluster {
+            side,
+            client,
+            keys: Keys::prefix(prefix),
+            is_stopping: Cell::new(false),
+            calls: CallLimiter::default(),
+            last_warning: Cell::new(None),
+        }
     }
 
-    /// Counts a single key at `revision`, or at the latest revision if that is 0. This is the
-    /// cheapest read that a user with access to only the prefix may make, and its response has the
-    /// cluster's id and revision.
-    pub(super) async fn probe(&self, revision: u64) -> Result<RangeResponse, Error> {
-        let first = RangeRequest::new(self.keys()).key;
-        self.client.range(RangeRequest::new(first).at_revision(revision).count_only()).await
+    /// Converts an error of this cluster. The usual advice names the flags of the target, so the
+    /// source needs its own.
+    pub(super) fn error(&self, error: Error) -> CliError {
+        if self.side == MirrorSide::Target {
+            return error.into();
+        }
+
+        let exit = CliExitCode::from(&error);
+        let advice = match exit {
+            CliExitCode::Unauthenticated => "; give a valid --from-user and its password",
+            CliExitCode::Denied => "; give a --from-user who may read these keys",
+            CliExitCode::Unavailable => {
+                "; check --from, and for TLS --from-cacert, --from-cert and --from-key"
+            }
+            _ => "",
+        };
+        CliError::Advised { exit, cause: format!("the source: {error}"), advice: advice.to_owned() }
     }
 
-    fn check_id(&self, header: Option<ResponseHeader>, side: &str) -> Result<(), MirrorError> {
-        (header.unwrap_or_default().cluster_id == self.id).ok_or_else(|| {
-            MirrorError::Other(failed!("the {side}: the cluster has gone back or was replaced, since it has another id; nothing was deleted in the target"))
+    /// Repeats `call` for as long as it fails with an outage. Once the mirror is stopping, it does
+    /// so only [`MAX_RETRIES_WHILE_STOPPING`] more times.
+    pub(super) async fn with_retries<T>(
+        &self,
+        mut call: impl AsyncFnMut() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut retry_count = 0;
+        loop {
+            match call().await {
+                Err(error) if is_outage(&error) && retry_count < MAX_RETRIES_WHILE_STOPPING => {
+                    retry_count += u32::from(self.is_stopping.get());
+                    self.pause_after(&error).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Like [`MirrorCluster::with_retries`], for a call whose every other error ends the mirror.
+    pub(super) async fn call<T>(
+        &self,
+        call: impl AsyncFnMut() -> Result<T, Error>,
+    ) -> Result<T, CliError> {
+        self.with_retries(call).await.map_err(|error| self.error(error))
+    }
+
+    async fn pause_after(&self, outage: &Error) {
+        if self.last_warning.get().is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            self.last_warning.set(Some(Instant::now()));
+            warning!("the {}: {outage}; retrying", self.side);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+
+    /// Counts a single key, once. This is the cheapest read that a user with access to only the
+    /// prefix may make.
+    pub(super) async fn probe(&self) -> Result<ClusterPosition, Error> {
+        let first = RangeRequest::new(self.keys.clone()).key;
+        let response = self.client.range(RangeRequest::new(first).count_only()).await?;
+        let id = response.header.unwrap_or_default().cluster_id;
+        Ok(ClusterPosition { id, revision: response.revision() })
+    }
+
+    pub(super) async fn position(&self) -> Result<ClusterPosition, CliError> {
+        self.call(async || self.probe().await).await
+    }
+
+    pub(super) async fn get(
+        &self,
+        key: &[u8],
+        with_value: bool,
+    ) -> Result<Option<KeyValue>, CliError> {
+        let request = RangeRequest { keys_only: !with_value, ..RangeRequest::new(key) };
+        Ok(self.call(async || self.client.range(request.clone()).await).await?.kvs.pop())
+    }
+
+    /// Sends a transaction that may be repeated.
+    pub(super) async fn write_checkpoint(
+        &self,
+        request: TxnRequest,
+    ) -> Result<MirrorInput, CliError> {
+        self.call(async || self.client.txn(request.clone()).await)
+            .await
+            .map(MirrorInput::CheckpointWritten)
+    }
+
+    pub(super) async fn write(&self, batch: u64, request: TxnRequest) -> MirrorInput {
+        let result = self.client.txn(request).await;
+        if let Err(error) = &result
+            && is_outage(error)
+        {
+            self.pause_after(error).await;
+        }
+        MirrorInput::Written { batch, result }
+    }
+
+    pub(super) async fn inspect(
+        &self,
+        batch: u64,
+        keys: Vec<Bytes>,
+        with_values: bool,
+        leases: &[i64],
+    ) -> Result<MirrorInput, CliError> {
+        let pairs =
+            self.calls.call_each(keys, async |key| self.get(&key, with_values).await).await?;
+        let ended = self.look_up(leases).await?.into_iter().filter(|(_, ttl_ms)| ttl_ms.is_none());
+        Ok(MirrorInput::Inspected {
+            batch,
+            pairs: pairs.into_iter().flatten().collect(),
+            ended_leases: ended.map(|(id, _)| id).collect(),
         })
     }
 
-    /// Returns whether `error`, from a read at `revision`, means that the cluster no longer has
-    /// that revision: it was compacted, or the cluster was rolled back to before it.
-    async fn has_lost_revision(&self, revision: u64, error: &Error) -> bool {
-        let is_ahead = async || self.probe(0).await.is_ok_and(|now| now.revision() < revision);
-        error.is_compacted() || matches!(error, Error::Invalid { .. }) && is_ahead().await
+    /// Returns the granted TTL of each lease in milliseconds, or `None` if it has ended.
+    pub(super) async fn look_up(&self, ids: &[i64]) -> Result<Vec<(i64, Option<u64>)>, CliError> {
+        let times = self.call(async || self.client.lease_ttls(ids).await).await?;
+        let ttls =
+            times.into_iter().map(|times| times.map(|times| times.granted.as_millis() as u64));
+        Ok(ids.iter().copied().zip(ttls).collect())
     }
 
-    /// Streams the keys below the prefix at `revision`, or at the latest revision if that is 0. A
-    /// background task reads the next page while the caller processes the current one.
-    fn pages(
+    pub(super) async fn renew_all(&self, ids: Vec<i64>) -> Result<MirrorInput, CliError> {
+        let renew = async |id| Ok((id, self.call(async || self.renew(id).await).await?));
+        self.calls.call_each(ids, renew).await.map(MirrorInput::LeasesChecked)
+    }
+
+    /// Returns the lease's TTL in milliseconds, or `None` if it has ended.
+    async fn renew(&self, id: i64) -> Result<Option<u64>, Error> {
+        match self.client.renew(id).await {
+            Ok(lease) => Ok(Some(lease.ttl.as_millis() as u64)),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates a lease, or renews it if it exists. Returns its TTL in milliseconds.
+    async fn grant(&self, id: i64, ttl: Duration) -> Result<u64, Error> {
+        let grant = async || Ok(self.client.grant_with_id(id, ttl).await?.ttl.as_millis() as u64);
+        match grant().await {
+            // If the renewal finds no lease, either the lease has just expired or the grant is
+            // invalid for another reason. A second grant tells which.
+            Err(Error::Invalid { .. }) => match self.renew(id).await? {
+                Some(ttl_ms) => Ok(ttl_ms),
+                None => grant().await,
+            },
+            granted => granted,
+        }
+    }
+
+    /// Applies the client's rule for a rolled-back cluster to each key of `query`.
+    pub(super) async fn check_rollback(
         &self,
-        revision: u64,
-        wrap_error: fn(Error) -> MirrorError,
-    ) -> MirrorStream<Vec<KeyValue>> {
-        let cluster = self.clone();
-        let (sender, mut receiver) = mpsc::channel(1);
-        let mut pages = self.client.pages(RangeRequest::new(self.keys()).at_revision(revision));
-        tokio::spawn(async move {
-            // Reserve the channel's slot before reading, so that at most one page is buffered.
-            while let Ok(permit) = sender.reserve().await {
-                match pages.next().await {
-                    Ok(None) => return,
-                    Ok(Some(page)) => permit.send(Ok(page)),
-                    Err(error) if cluster.has_lost_revision(pages.revision(), &error).await => {
-                        permit.send(Err(MirrorError::NeedsRelist));
-                    }
-                    Err(error) => permit.send(Err(wrap_error(error))),
-                }
+        query: RollbackQuery,
+    ) -> Result<MirrorInput, CliError> {
+        let position = self.position().await?;
+        let is_behind = position.revision < query.reached_revision;
+
+        let is_lost = async |(key, revision): (Bytes, u64)| {
+            let revision = if is_behind { query.reached_revision } else { revision };
+            let mut copy =
+                self.client.mirror(&key).after(revision, [key]).of_cluster(query.cluster_id);
+            match self.with_retries(async || copy.list_keys().await).await {
+                Ok(_) => Ok(false),
+                Err(error) if error.is_gone_back() => Ok(true),
+                Err(error) => Err(self.error(error)),
             }
-        });
-        stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local()
+        };
+        let results = self.calls.call_each(query.keys, is_lost).await?;
+        let lost_count = results.into_iter().filter(|is_lost| *is_lost).count();
+        Ok(MirrorInput::SourceChecked { position, lost_count })
+    }
+
+    /// Sends the pages of a list to `sink`, and returns the input that ends the stream.
+    async fn list(&self, request: RangeRequest, sink: &StreamSink) -> Result<MirrorInput, Error> {
+        let mut pages = self.client.pages(request);
+        loop {
+            match self.with_retries(async || pages.next().await).await {
+                Ok(Some(pairs)) => {
+                    sink.send(MirrorInput::Page { pairs, total: pages.total() }).await
+                }
+                Ok(None) => return Ok(MirrorInput::StreamEnded(pages.revision())),
+                Err(error) if error.is_compacted() => return Ok(MirrorInput::StreamLost),
+                Err(error @ Error::Invalid { .. }) => {
+                    let now = self.with_retries(async || self.probe().await).await?;
+                    return (now.revision < pages.revision())
+                        .then_some(MirrorInput::StreamLost)
+                        .ok_or(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Sends the changes after a revision to `sink`, and returns the input that ends the stream.
+    async fn history(&self, after: u64, sink: &StreamSink) -> Result<MirrorInput, Error> {
+        let now = self.with_retries(async || self.probe().await).await?.revision;
+        if now <= after {
+            return Ok(if now == after {
+                MirrorInput::StreamEnded(now)
+            } else {
+                MirrorInput::StreamLost
+            });
+        }
+
+        let mut history = self
+            .with_retries(async || self.client.history(self.changes_after(after)).await)
+            .await?;
+        loop {
+            match self.with_retries(async || unless_compacted(history.next().await)).await? {
+                Some(Some(events)) => sink.send_events(events).await,
+                Some(None) => return Ok(MirrorInput::StreamEnded(history.revision())),
+                None => return Ok(MirrorInput::StreamLost),
+            }
+        }
+    }
+
+    /// Sends the changes after a revision to `sink`, until the watch is lost.
+    async fn watch(&self, after: u64, sink: &StreamSink) -> Result<MirrorInput, Error> {
+        let mut watch =
+            self.with_retries(async || self.client.watch(self.changes_after(after)).await).await?;
+        loop {
+            let next = async || match timeout(PROGRESS_INTERVAL, watch.next()).await {
+                Ok(events) => unless_compacted(events),
+                Err(_) => Ok(Some(Vec::new())),
+            };
+            let Some(events) = self.with_retries(next).await? else {
+                return Ok(MirrorInput::StreamLost);
+            };
+
+            if !events.is_empty() {
+                sink.send_events(events).await;
+            } else if let Some(revision) = watch.progress() {
+                sink.send(MirrorInput::Changes { events, revision }).await;
+            }
+        }
+    }
+
+    fn changes_after(&self, revision: u64) -> WatchCreateRequest {
+        WatchCreateRequest::new(self.keys.clone()).start_revision(revision + 1)
+    }
+}
+
+/// Converts the result of a watch to `None` if its next changes are gone.
+fn unless_compacted<T>(result: Result<T, WatchError>) -> Result<Option<T>, Error> {
+    match result {
+        Ok(next) => Ok(Some(next)),
+        Err(WatchError::Interrupted(error) | WatchError::Refused(error)) => Err(error),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Receives the inputs of one stream. It is full while the state machine wants none.
+pub(super) struct StreamSink(pub(super) mpsc::Sender<MirrorInput>);
+
+impl StreamSink {
+    async fn send(&self, input: MirrorInput) {
+        self.0.send(input).await.expect("the driver drops a stream with its receiver");
+    }
+
+    async fn send_events(&self, events: Vec<Event>) {
+        let revision = events.last().map_or(0, Event::revision);
+        self.send(MirrorInput::Changes { events, revision }).await;
     }
 }
 
 impl MirrorClusterPair {
-    /// Returns the source's latest revision. Fails if the id of either cluster has changed since
-    /// the start.
-    pub(super) async fn probe(&self) -> Result<u64, MirrorError> {
-        let (source, target) = tokio::join!(self.source.probe(0), self.target.probe(0));
-        let source = source.map_err(MirrorError::Source)?;
-        self.source.check_id(source.header, "source")?;
-        self.target.check_id(target.map_err(MirrorError::Target)?.header, "target")?;
-        Ok(source.revision())
-    }
-
-    fn prefix_rewrite(&self) -> PrefixRewrite {
-        PrefixRewrite { from: self.source.prefix.clone(), to: self.target.prefix.clone() }
-    }
-
-    fn changes_after(&self, revision: u64) -> WatchCreateRequest {
-        WatchCreateRequest::new(self.source.keys()).start_revision(revision + 1)
-    }
-
-    /// Converts the result of a read of the source at `revision`. If the source no longer has that
-    /// revision, the error is [`MirrorError::NeedsRelist`].
-    async fn map_source_read<T>(
+    pub(super) async fn grant_all(
         &self,
-        revision: u64,
-        read: Result<T, Error>,
-    ) -> Result<T, MirrorError> {
-        match read {
-            Err(error) if self.source.has_lost_revision(revision, &error).await => {
-                Err(MirrorError::NeedsRelist)
-            }
-            read => read.map_err(MirrorError::Source),
-        }
+        leases: Vec<MirroredLease>,
+    ) -> Result<MirrorInput, CliError> {
+        let MirrorClusterPair { source, target } = self;
+        let ttls =
+            source.look_up(&Vec::from_iter(leases.iter().map(|lease| lease.source_id))).await?;
+
+        let grant = async |(lease, (_, ttl_ms)): (MirroredLease, (i64, Option<u64>))| {
+            let ttl = ttl_ms.map_or(ENDED_LEASE_TTL, Duration::from_millis);
+            Ok((lease.id, target.call(async || target.grant(lease.id, ttl).await).await?))
+        };
+        target.calls.call_each(leases.into_iter().zip(ttls), grant).await.map(MirrorInput::Granted)
     }
 
-    /// Fails if the source no longer has `revision`. Call it after starting a watch: a watch that
-    /// starts exactly at the compacted revision succeeds, but silently misses the deletes of that
-    /// revision.
-    async fn check_source_has(&self, revision: u64) -> Result<(), MirrorError> {
-        self.map_source_read(revision, self.source.probe(revision).await).await.map(drop)
-    }
-}
-
-impl From<WatchError> for MirrorError {
-    fn from(error: WatchError) -> MirrorError {
-        match error {
-            WatchError::Interrupted(error) | WatchError::Refused(error) => {
-                MirrorError::Source(error)
-            }
-            _ => MirrorError::NeedsRelist,
-        }
-    }
-}
-
-impl MirrorEnvironment for MirrorClusterPair {
-    async fn list_source(
+    /// Sends all inputs of `stream` to `sink`.
+    pub(super) async fn read(
         &self,
-        revision: u64,
-        copied_keys: Vec<Bytes>,
-    ) -> Result<SourceListing, MirrorError> {
-        self.probe().await?;
-        let MirrorCluster { client, prefix, .. } = &self.source;
-        let (revision, key_count) = if copied_keys.is_empty() {
-            let count = RangeRequest::new(self.source.keys()).count_only();
-            let counted = client.range(count).await.map_err(MirrorError::Source)?;
-            (counted.revision(), counted.count.cast_unsigned())
-        } else {
-            // Check that the source cluster still has enough of the keys that were copied from it.
-            // If it has lost its data, the mirror would otherwise delete those keys in the target
-            // cluster too. Keys with a lease count as well, although they come and go: a service
-            // registry has no other keys, so it would be unprotected.
-            let to_source = PrefixRewrite { from: self.target.prefix.clone(), to: prefix.clone() };
-            let copied_keys =
-                Vec::from_iter(copied_keys.into_iter().map(|key| to_source.rewrite_key(key)));
-            let listed = client
-                .mirror(self.source.keys())
-                .after(revision, copied_keys.clone())
-                .list_keys()
-                .await;
-            let (revision, keys) = self.map_source_read(revision, listed).await?;
+        stream: MirrorStream,
+        sink: StreamSink,
+    ) -> Result<(), CliError> {
+        let is_target = matches!(stream, MirrorStream::TargetKeys { .. });
+        let cluster = if is_target { &self.target } else { &self.source };
+        let keys = RangeRequest::new(cluster.keys.clone());
 
-            let is_kept = |key: &&Bytes| keys.binary_search_by(|pair| pair.key.cmp(key)).is_ok();
-            let kept_count = copied_keys.iter().filter(is_kept).count();
-            let copied_count = copied_keys.len();
-            if kept_count < copied_count / MIN_KEPT_DIVISOR {
-                return Err(MirrorError::Other(failed!(
-                    "the source has only {kept_count} of the {copied_count} copied keys, and no history that shows their deletes, so it may \
-                     have come back empty; nothing was deleted in the target; if the deletes were meant, start again with \
-                     --further delete"
-                )));
+        let last = match stream {
+            MirrorStream::TargetKeys { with_values } => {
+                cluster.list(RangeRequest { keys_only: !with_values, ..keys }, &sink).await
             }
-            (revision, keys.len() as u64)
-        };
-
-        let prefix_rewrite = self.prefix_rewrite();
-        let pages = self.source.pages(revision, MirrorError::Source);
-        let pages = pages.map(move |page| {
-            Ok(page?.into_iter().map(|pair| prefix_rewrite.to_put(pair)).collect())
-        });
-        Ok(SourceListing { revision, key_count, pages: pages.boxed_local() })
-    }
-
-    async fn history(&self, revision: u64) -> Result<MirrorStream<SourceUpdate>, MirrorError> {
-        if self.probe().await? == revision {
-            return Ok(stream::empty().boxed_local());
-        }
-        let history = match self.source.client.history(self.changes_after(revision)).await {
-            Err(error) if error.is_permission_denied() => return Err(MirrorError::NoHistory),
-            history => history.map_err(MirrorError::Source)?,
-        };
-        self.check_source_has(revision).await?;
-
-        let updates = stream::unfold(Some((history, self.prefix_rewrite())), async |state| {
-            let (mut history, prefix_rewrite) = state?;
-            let update = match history.next().await {
-                Ok(Some(events)) => Ok(prefix_rewrite.to_update(events)),
-                Ok(None) => {
-                    return Some((
-                        Ok(SourceUpdate { changes: Vec::new(), revision: history.revision() }),
-                        None,
-                    ));
-                }
-                Err(error) => Err(error.into()),
-            };
-            Some((update, Some((history, prefix_rewrite))))
-        });
-        Ok(updates.boxed_local())
-    }
-
-    async fn watch(&self, revision: u64) -> Result<MirrorStream<SourceUpdate>, MirrorError> {
-        let watch = self.source.client.watch(self.changes_after(revision)).await;
-        let watch = watch.map_err(MirrorError::Source)?;
-        self.check_source_has(revision).await?;
-
-        let updates =
-            stream::unfold((watch, self.prefix_rewrite()), async |(mut watch, prefix_rewrite)| {
-                let update = loop {
-                    match (timeout(PROGRESS_INTERVAL, watch.next()).await, watch.progress()) {
-                        (Ok(events), _) => {
-                            break events
-                                .map(|batch| prefix_rewrite.to_update(batch))
-                                .map_err(MirrorError::from);
-                        }
-                        (Err(_), Some(revision)) => {
-                            break Ok(SourceUpdate { changes: Vec::new(), revision });
-                        }
-                        (Err(_), None) => {}
-                    }
-                };
-                Some((update, (watch, prefix_rewrite)))
-            });
-        Ok(updates.boxed_local())
-    }
-
-    async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, MirrorError> {
-        match self.source.client.time_to_live(id, false).await {
-            Ok(lease) => Ok(Some(Duration::from_secs(lease.granted_ttl.max(1).cast_unsigned()))),
-            Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(MirrorError::Source(error)),
-        }
-    }
-
-    fn list_target(&self) -> MirrorStream<Vec<KeyValue>> {
-        self.target.pages(0, MirrorError::Target)
-    }
-
-    async fn get(&self, request: RangeRequest) -> Result<Option<KeyValue>, MirrorError> {
-        Ok(self.target.client.range(request).await.map_err(MirrorError::Target)?.kvs.pop())
-    }
-
-    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, MirrorError> {
-        self.target.client.txn(request).await.map_err(MirrorError::Target)
-    }
-
-    async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, MirrorError> {
-        let grant = async || self.target.client.grant_with_id(id, ttl).await.map(|lease| lease.ttl);
-        match grant().await {
-            // The server rejects the grant as invalid if the lease already exists, so renew it
-            // instead. If the renewal finds no lease, either the lease has just expired or the
-            // request is invalid for another reason. A second grant succeeds in the first case, and
-            // returns the error in the second.
-            Err(Error::Invalid { .. }) => match self.renew(id).await? {
-                Some(ttl) => Ok(ttl),
-                None => grant().await.map_err(MirrorError::Target),
+            MirrorStream::SourceKeys { revision } => {
+                cluster.list(keys.at_revision(revision), &sink).await
+            }
+            MirrorStream::History { after } => match cluster.history(after, &sink).await {
+                Err(error) if error.is_permission_denied() => Ok(MirrorInput::HistoryDenied),
+                last => last,
             },
-            granted => granted.map_err(MirrorError::Target),
+            MirrorStream::Watch { after } => cluster.watch(after, &sink).await,
+        };
+
+        // The pause prevents a busy loop if a cluster compacts all the time.
+        if matches!(last, Ok(MirrorInput::StreamLost)) {
+            sleep(RETRY_PAUSE).await;
         }
-    }
-
-    async fn renew(&self, id: i64) -> Result<Option<Duration>, MirrorError> {
-        match self.target.client.renew(id).await {
-            Ok(lease) => Ok(Some(lease.ttl)),
-            Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(MirrorError::Target(error)),
-        }
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.started_at.elapsed().as_millis() as u64
-    }
-
-    async fn sleep(&self, time: Duration) {
-        sleep(time).await;
-    }
-
-    fn note(&self, text: &str) {
-        note!("{text}");
-    }
-
-    fn warn(&self, text: &str) {
-        warning!("{text}");
+        sink.send(last.map_err(|error| cluster.error(error))?).await;
+        Ok(())
     }
 }
