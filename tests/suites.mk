@@ -250,7 +250,7 @@ envtest: server ## Start controller-runtime's envtest with mökv as its etcd; bu
 
 control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
 migrate: ## Migrate clusters of etcd 3.4 to 3.7 in place, with TLS and users, and roll back in each way
-move: ## Move a registry and a program with transactions from etcd 3.4 to 3.7, with `mokv mirror`
+move: ## Move a registry, an election, counters and transactions from etcd 3.4 to 3.7, with `mokv mirror`
 import-kubernetes: ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
 undo-kubernetes: ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
 import-keys: ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl

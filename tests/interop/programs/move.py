@@ -1,7 +1,8 @@
-"""Moves a service registry and a program with transactions from each given etcd, by the guide "Move an application".
+"""Moves a registry, an election, counters and transactions from each given etcd, by the guide "Move an application".
 
 The subscribers of the registry must miss no live service, and lose a dead one in time. No reader may see half of a
-transaction, and in one of five moves the mirror must exit within a second of the last write.
+transaction. An observer must see the source's leader, and a version must go on counting. In one of five moves,
+the mirror must exit within a second of the last write.
 """
 
 import base64
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import manual
-from cluster import Cluster
+from cluster import ETCDCTL_TIMEOUTS, Cluster
 from sandbox import WAIT_LIMIT_S, Failed, Sandbox, sandbox
 
 TTL_S = 8
@@ -27,11 +28,15 @@ MAX_PAUSE_S = 1
 MOVES = 5
 ACCOUNTS = ["shop/accounts/a", "shop/accounts/b"]
 TOTAL = 1000
-DU, MIRROR, DIFF = manual.scripts("migrate.md", "Move an application")
+DU, PERMIT, MIRROR, MAKE_READ_ONLY = manual.scripts("migrate.md", "Move an application")
 
 
 def encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
+
+
+def decoded(text: str) -> str:
+    return base64.b64decode(text).decode()
 
 
 def put(key: str, value: object, lease: str = "0") -> dict[str, str]:
@@ -56,6 +61,10 @@ class Side(Cluster):
         pairs = self.call("kv/range", key=encoded(prefix), range_end=encoded(prefix[:-1] + "0")).get("kvs", [])
         return {base64.b64decode(pair["key"]).decode(): pair for pair in pairs}
 
+    def candidates(self) -> list[str]:
+        pairs = self.pairs("shop/leader/").values()
+        return [decoded(pair["value"]) for pair in sorted(pairs, key=lambda pair: int(pair["create_revision"]))]
+
     def balances(self) -> list[int]:
         return [int(base64.b64decode(pair["value"])) for pair in self.pairs("shop/accounts/").values()]
 
@@ -72,8 +81,8 @@ class Move:
         self.variables = {"OLD": self.old.addresses[0], "MOKV_ENDPOINTS": self.new.addresses[0]}
         self.path = f"{box.directory}/bin:{os.environ['PATH']}"
 
-    def run(self, command: Sequence[str], text: str = "") -> str:
-        variables = self.variables | {"PATH": self.path}
+    def run(self, command: Sequence[str], text: str = "", **more: str) -> str:
+        variables = self.variables | {"PATH": self.path} | more
         ran = subprocess.run(command, env=variables, input=text, capture_output=True, text=True, check=False)
         check(ran.returncode == 0, f"{command[-1]} has failed: {ran.stdout}{ran.stderr}")
         return ran.stdout
@@ -90,6 +99,13 @@ class Move:
         mirror = self.box.processes["mirror"]
         self.box.terminate("mirror")
         check(mirror.returncode == 0, f"the mirror has failed:\n{self.box.tail('mirror')}")
+
+    def check_equal(self, prefix: str) -> None:
+        old, new = (
+            {key: (pair.get("value"), pair["version"]) for key, pair in side.pairs(prefix).items()}
+            for side in (self.old, self.new)
+        )
+        check(old == new, f"the new cluster has {new} instead of {old}")
 
     def register(self, name: str, side: Side) -> None:
         lease = side.call("lease/grant", TTL=TTL_S)["ID"]
@@ -120,7 +136,7 @@ class Move:
         check((du["prefix"], du["keys"], du["charge_bytes"]) == ("shop/services/", 4, 612), f"du shows {du}")
 
         with self.mirroring():
-            self.run(DIFF)
+            self.check_equal("shop/")
             first = self.services()
             check(first.keys() == self.alive.keys(), f"the subscribers see {first}")
 
@@ -136,12 +152,61 @@ class Move:
             self.old.call("lease/revoke", ID=old_lease)
             self.await_lag()
             self.register("late", self.new)
-            _, last_lease = self.alive.pop("dies-last")
+            del self.alive["dies-last"]
 
+        last_lease = self.new.pairs()["shop/services/dies-last"]["lease"]
         left_s = int(self.new.call("lease/timetolive", ID=last_lease).get("TTL", 0))
         check(left_s <= TTL_S, f"a dead service stays for {left_s} s after the mirror's end")
         self.box.until("the last dead service expires", lambda: "dies-last" not in self.services())
         check(self.services() == {name: first[name] for name in self.alive}, "the subscribers have missed a service")
+
+    def campaign(self, name: str) -> None:
+        command = [os.environ["ETCDCTL"], f"--endpoints={self.old.addresses[0]}", *ETCDCTL_TIMEOUTS]
+        self.box.start(name, [*command, "elect", "shop/leader", name])
+        self.box.until(f"{name} is a candidate", lambda: name in self.old.candidates())
+
+    def check_election(self, expected: list[str]) -> None:
+        self.await_lag()
+        for side in self.old, self.new:
+            leader = decoded(side.call("election/leader", name=encoded("shop/leader"))["kv"]["value"])
+            check((leader, side.candidates()) == (expected[0], expected), f"{leader} leads {side.candidates()}")
+
+    def move_election(self) -> None:
+        """Mirrors the candidates of `etcdctl elect`, and one whose key sorts before theirs but is created later."""
+        for name in "first", "second":
+            self.campaign(name)
+        self.old.call("lease/grant", ID=1, TTL=3600)
+        self.old.call("kv/put", **put("shop/leader/1", "third", "1"))
+
+        with self.mirroring("--further delete --differing overwrite"):
+            self.check_election(["first", "second", "third"])
+            with self.box.paused(["mirror"]):
+                for name in "fourth", "fifth":
+                    self.campaign(name)
+            self.check_election(["first", "second", "third", "fourth", "fifth"])
+
+            # A candidate resigns when it is terminated.
+            for name in "first", "second":
+                self.box.terminate(name)
+            self.check_election(["third", "fourth", "fifth"])
+            for name in "fourth", "fifth":
+                self.box.terminate(name)
+
+    def move_counter(self) -> None:
+        """Numbers ledgers as Pulsar does: by the previous version of a key without a value."""
+
+        def next_id(side: Side) -> int:
+            return int(side.call("kv/put", key=encoded("shop/idgen"), prev_kv=True).get("prev_kv", {}).get("version", 0))
+
+        ids = [next_id(self.old) for _ in range(40)]
+        with self.mirroring("--further delete --differing overwrite"):
+            with self.box.paused(["mirror"]):
+                ids += [next_id(self.old) for _ in range(10)]
+            ids.append(next_id(self.old))
+        check("fencing tokens will fall" in self.box.log("mirror").read_text(), "the mirror has not warned of its revision")
+
+        ids += [next_id(self.new) for _ in range(5)]
+        check(ids == list(range(56)), f"the ledgers have the ids {ids}")
 
     def transfer(self, amount: int) -> None:
         puts = [put(key, balance) for key, balance in zip(ACCOUNTS, [amount, TOTAL - amount], strict=True)]
@@ -182,20 +247,31 @@ class Move:
         found = {key: pair["value"] for key, pair in self.new.pairs("shop/twice/").items()}
         check(found == {keys[1]: encoded("kept")}, f"the undo has left {found}")
 
-    def move_as_reader(self) -> None:
-        """Uses a user who may only read the prefix. etcd before 3.4.31 gives that user no history."""
+    def move_with_users(self) -> None:
+        """Gives the mirror only the guide's permissions. etcd before 3.4.31 gives such a user no history."""
         password = self.box.write("password", "secret")
         policy = self.box.write(
             "users.yaml",
-            "enabled: true\nroles: {reader: [{access: read, prefix: shop/}]}\n"
-            "users: {root: {password-file: password}, ann: {password-file: password, roles: [reader]}}\n",
+            "enabled: true\nroles: {shop: [{access: readwrite, prefix: shop/}]}\n"
+            "users: {root: {password-file: password}, ann: {password-file: password, roles: [shop]}}\n",
         )
         old = ["--endpoints", self.old.addresses[0], "--timeout=1m"]
         self.run(["mokv", "auth", "apply", policy, *old])
+        self.run(["mokv", "auth", "apply", policy, "--timeout=1m"])
+        self.run(PERMIT, MOKV_USER="root:secret")
 
-        with self.mirroring(f"--from-user ann --from-password-file {password} --timeout=1m"):
-            self.run(["mokv", "import", "--user=root:secret", *old], '{"key": "shop/last", "value": "v"}')
-        check("shop/last" in self.new.pairs(), "the last write is missing")
+        write = ["mokv", "set", "shop/last", "v", "--user=ann:secret", *old]
+        users = f"--user ann --password-file {password} --from-user ann --from-password-file {password}"
+        with self.mirroring(f"{users} --timeout=1m"):
+            self.run(write)
+            self.run(MAKE_READ_ONLY, MOKV_USER="root:secret")
+            self.run(["sh", "-c", '"$@"; [ $? = 6 ]', "sh", *write])
+        check(self.run(["mokv", "get", "shop/last", "--user=ann:secret"]).strip() == "v", "the last write is missing")
+
+    def refuse_etcd_as_target(self) -> None:
+        back = ["mokv", "mirror", "shop/", "--from", self.new.addresses[0], "--endpoints", self.old.addresses[0]]
+        said = self.run(["sh", "-c", '"$@" 2>&1; [ $? = 1 ]', "sh", *back])
+        check("it must be mökv" in said, f"a mirror into etcd says: {said}")
 
 
 def main() -> None:
@@ -211,9 +287,12 @@ def main() -> None:
                 is_over.set()
                 renewals.join(WAIT_LIMIT_S)
 
+            move.move_election()
+            move.move_counter()
             move.move_transactions()
             move.put_and_delete()
-            move.move_as_reader()
+            move.refuse_etcd_as_target()
+            move.move_with_users()
 
 
 if __name__ == "__main__":
