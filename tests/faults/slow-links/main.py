@@ -215,6 +215,39 @@ def undo(run: Run) -> None:
     run.expect_stored("undo/", pairs)
 
 
+def mirror(run: Run) -> None:
+    """Both clusters are behind the link, so each value crosses it once in each direction."""
+    pairs = run.fill(run.pairs("mirror/"))
+    target = f"--endpoints={Cluster(run.box, ['target']).launch().addresses[0]}"
+    command = [*run.link.prefix, *run.mokv, "mirror", "mirror/", f"--from={run.cluster.addresses[0]}", target]
+
+    def is_copied() -> bool:
+        return parse(run.near("export", "--prefix=mirror/", target)) == pairs
+
+    began = time.monotonic()
+    run.box.start("mirror", command)
+    process = run.box.processes["mirror"]
+    try:
+        until(lambda: run.box.tail("mirror"), lambda: "caught up" in run.box.tail("mirror"))
+        run.check_time("mirror", size_of(pairs), began)
+        expect("whether the target has the keys", is_copied(), True)
+
+        pairs = run.fill(run.pairs("mirror/"))
+        began = time.monotonic()
+        until("the target has the writes", is_copied, max_pause_s=1)
+        run.check_time("mirror, with new writes", size_of(pairs), began)
+
+        # The final comparison reads the source's values again, and the target's keys.
+        began = time.monotonic()
+        process.terminate()
+        until(lambda: run.box.tail("mirror"), lambda: process.poll() is not None)
+        expect(f"the mirror's exit code ({run.box.tail('mirror')})", process.returncode, 0)
+        run.check_time("mirror, at its end", size_of(pairs) + size_of(dict.fromkeys(pairs, "")), began)
+    finally:
+        run.box.kill("mirror")
+        run.box.kill("target")
+
+
 def single_values(run: Run) -> None:
     value = "v" * run.size(999)
     run.far(len(value), "set", "value", "-", stdin=value)
@@ -228,7 +261,7 @@ def single_values(run: Run) -> None:
         run.far(len(value), *words, "--timeout=1m", stdin=value)
 
 
-CHECKS = [backups, imports, reads, leases, files, history, undo, single_values]
+CHECKS = [backups, imports, reads, leases, files, history, undo, mirror, single_values]
 
 
 def check_link(kbits: int, values: str, commands: str) -> None:
