@@ -1,9 +1,10 @@
-//! Compares `mokv mirror` with `etcdctl make-mirror`, each copying from a single etcd member to a
-//! single mökv member.
+//! Compares `mokv mirror` with that of the baseline, or with `etcdctl make-mirror`. Each copies
+//! from a single etcd member to a single mökv member.
 //!
 //! The copy rate includes the tool's start-up. etcdctl is stopped 5 s after its first key, because
 //! it would need hours over a distant link. After the copy by `mokv mirror`, the source gets 3,000
 //! puts per second for 5 s. The lag is the time until the target has the last of these puts.
+//! The time to the exit counts from SIGTERM, and is mostly the final comparison of both clusters.
 
 use std::num::NonZeroUsize;
 use std::process::Command;
@@ -13,11 +14,12 @@ use std::{env, thread};
 use bytes::Bytes;
 use mokv_client::{Keys, PutRequest, RangeRequest, TxnRequest};
 use mokv_test_support::process::Process;
+use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
 use super::single_member::{self, connect};
-use super::{BASELINE, BenchPart, BenchSession, ETCD, MOKV};
+use super::{BenchPart, BenchSession, ETCD, MOKV};
 use crate::report::cell;
 use crate::store::{self, POLL_INTERVAL};
 use crate::{Result, keys, link, load};
@@ -25,8 +27,8 @@ use crate::{Result, keys, link, load};
 pub(super) const PART: BenchPart =
     BenchPart { name: "mirror", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-/// The rows. Consecutive rows with the same value size share one source server.
-const ROWS: [MirrorRow; 3] = [
+/// The rows. Consecutive rows with the same keys and values share one source server.
+const ROWS: [MirrorRow; 4] = [
     MirrorRow {
         name: "mirror-near",
         is_far: false,
@@ -35,13 +37,20 @@ const ROWS: [MirrorRow; 3] = [
     },
     MirrorRow { name: "mirror-far", is_far: true, value_bytes: keys::VALUE.len(), key_divisor: 1 },
     MirrorRow {
+        name: "mirror-tenth",
+        is_far: false,
+        value_bytes: keys::VALUE.len(),
+        key_divisor: 10,
+    },
+    MirrorRow {
         name: "mirror-large-values",
         is_far: false,
         value_bytes: 16 << 10,
         key_divisor: 50,
     },
 ];
-const FIGURES: [&str; 4] = ["keys_per_second", "peak_mib", "writes_per_second", "lag_ms"];
+const FIGURES: [&str; 5] =
+    ["keys_per_second", "peak_mib", "writes_per_second", "lag_ms", "exit_ms"];
 
 const DEFAULT_KEYS: usize = 1_000_000;
 /// The number of large values that one transaction creates.
@@ -52,6 +61,7 @@ const PREFIX: &str = "0";
 const WRITES: (usize, Duration) = (30, Duration::from_millis(10));
 /// The duration of the puts to the source, and of etcdctl's copy, as a multiple of `--seconds`.
 const LENGTH: u32 = 5;
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest wait for a copy, or for the last write.
 const LIMIT: Duration = Duration::from_mins(10);
 
@@ -69,11 +79,12 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let rows = Vec::from_iter(
         ROWS.into_iter().filter(|row| names.iter().any(|selected| selected == row.name)),
     );
-    let mut tools = bench.measured();
-    tools.retain(|name| *name != BASELINE);
+    let tools = bench.measured();
 
     let mut lines = Vec::new();
-    for rows in rows.chunk_by(|a, b| a.value_bytes == b.value_bytes) {
+    for rows in
+        rows.chunk_by(|a, b| (a.value_bytes, a.key_divisor) == (b.value_bytes, b.key_divisor))
+    {
         let keys = bench
             .options
             .keys
@@ -96,8 +107,9 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         }
     }
 
-    let header = "row | keys | copied keys/s | peak memory, MiB | writes/s at the source | lag after them, ms";
-    bench.report.table("A mirror from etcd, mökv / etcdctl:", header, &lines);
+    let header = "row | keys | copied keys/s | peak memory, MiB | writes/s at the source | lag after them, ms | from the signal to the exit, ms";
+    let title = format!("A mirror from etcd, by the tool of {}:", bench.legend());
+    bench.report.table(&title, header, &lines);
     Ok(())
 }
 
@@ -127,13 +139,13 @@ fn measure(
     row: MirrorRow,
     source: &str,
     keys: usize,
-) -> Result<[f64; 4]> {
+) -> Result<[f64; 5]> {
     let (_target, target) =
         single_member::start(bench, MOKV, &["--shards=1"], &bench.data.join("target"))?;
     let endpoint = if row.is_far { link::distant(target.clone())? } else { target.clone() };
     let mut command = Command::new(match tool {
         ETCD => env::var_os("ETCDCTL").unwrap_or_else(|| "etcdctl".into()),
-        _ => bench.program(MOKV),
+        _ => bench.program(tool),
     });
     match tool {
         ETCD => command.args(["make-mirror", "--prefix", PREFIX, "--endpoints", source, &endpoint]),
@@ -144,13 +156,32 @@ fn measure(
     let mut mirror = Process::spawn(&mut command, &bench.data.join("mirror.log"))?;
     // Stop etcdctl early, because it would need hours for a million keys over a distant link.
     let rate = copy_rate(&mut mirror, &target, keys, if tool == ETCD { length } else { LIMIT })?;
-    let peak_mib = store::memory_of(mirror.id(), "VmHWM")? as f64 / f64::from(1 << 20);
-    if tool == ETCD || row.key_divisor > 1 {
-        return Ok([rate, peak_mib, f64::NAN, f64::NAN]);
+    let peak_mib = |mirror: &Process| {
+        store::memory_of(mirror.id(), "VmHWM").map(|bytes| bytes as f64 / f64::from(1 << 20))
+    };
+    if tool == ETCD {
+        return Ok([rate, peak_mib(&mirror)?, f64::NAN, f64::NAN, f64::NAN]);
     }
 
-    let (writes, lag) = load::block_on(LIMIT, follow(source, &target, keys, length))?;
-    Ok([rate, peak_mib, writes, lag.as_secs_f64() * 1000.0])
+    let (writes, lag_ms) = if row.key_divisor == 1 {
+        let (writes, lag) = load::block_on(LIMIT, follow(source, &target, keys, length))?;
+        (writes, lag.as_secs_f64() * 1000.0)
+    } else {
+        (f64::NAN, f64::NAN)
+    };
+
+    // The memory includes the final comparison, so it is read until the process is gone.
+    let mut peak = peak_mib(&mirror)?;
+    let signalled = Instant::now();
+    mirror.signal(Signal::TERM);
+    while mirror.exit_status().is_none() && signalled.elapsed() < LIMIT {
+        peak = peak_mib(&mirror).unwrap_or(peak);
+        thread::sleep(EXIT_POLL_INTERVAL);
+    }
+    if !mirror.exit_status().is_some_and(|status| status.success()) {
+        return Err(format!("the mirror has not exited with 0: {}", mirror.output()).into());
+    }
+    Ok([rate, peak, writes, lag_ms, signalled.elapsed().as_secs_f64() * 1000.0])
 }
 
 /// Returns the keys per second that reach the target. Measures until the target has all keys, or
@@ -161,7 +192,10 @@ fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -
     loop {
         thread::sleep(POLL_INTERVAL);
         let count = load::block_on(Duration::ZERO, async {
-            Ok(connect(target)?.range(RangeRequest::new(Keys::all()).count_only()).await?.count)
+            Ok(connect(target)?
+                .range(RangeRequest::new(Keys::prefix(PREFIX)).count_only())
+                .await?
+                .count)
         })?;
 
         if count > 0 && first.get_or_insert_with(Instant::now).elapsed() >= limit
