@@ -81,6 +81,8 @@ pub(super) struct ModelTarget {
     /// The keys that a moved program has put or deleted, or that the operator has kept, and that
     /// the mirror has not written since. Each has the source's revision at that time.
     pub(super) foreign_keys: BTreeMap<Bytes, u64>,
+    /// The revision of each key's last put by a moved program, unless a start has adopted the key.
+    pub(super) foreign_puts: BTreeMap<Bytes, u64>,
     /// The keys without a lease that a moved program has deleted. The source never deletes them.
     pub(super) deleted_keys: BTreeSet<Bytes>,
     /// The keys that have expired since their last put, with their leases.
@@ -101,7 +103,11 @@ impl ModelTarget {
         if let Some(event) = apply(&mut self.keys, write, self.revision) {
             let key = Bytes::copy_from_slice(event.key());
             self.foreign_keys.entry(key.clone()).or_insert(source_revision);
-            self.deleted_keys.extend(event.is_delete().then_some(key));
+            if event.is_delete() {
+                self.deleted_keys.insert(key);
+            } else {
+                self.foreign_puts.insert(key, self.revision);
+            }
         }
     }
 
@@ -124,10 +130,14 @@ impl ModelTarget {
         self.revision += u64::from(!writes.is_empty());
         for write in writes {
             let (ModelWrite::Put(PutRequest { key, .. }) | ModelWrite::Delete(key)) = &write;
-            let is_foreign = self.foreign_keys.remove(key).is_some() && self.keys.contains_key(key);
+            let is_foreign = self
+                .keys
+                .get(key)
+                .is_some_and(|pair| self.foreign_puts.get(key) == Some(&pair.revision()));
             if is_foreign || self.deleted_keys.contains(key) {
                 self.overwritten_key = Some(key.clone());
             }
+            self.foreign_keys.remove(key);
             self.expired_keys.remove(key);
             apply(&mut self.keys, write, self.revision);
         }

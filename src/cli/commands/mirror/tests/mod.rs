@@ -252,7 +252,7 @@ impl Scenario {
         loop {
             self.world.now_ms += STEP_MS;
             let now_ms = self.world.now_ms;
-            assert!(now_ms < 10 * BUSY_MS, "the mirror does not end:\n{}", self.world.output);
+            (now_ms < 10 * BUSY_MS).ok_or("the mirror does not end")?;
 
             // The source is written until the end, so that the final comparison races with it.
             match self.world.prng.below(20) {
@@ -365,16 +365,17 @@ impl Scenario {
 fn exit_code_0_means_an_exact_copy_and_moved_programs_keep_their_keys() {
     let seeds = std::env::var("MIRROR_SEEDS").map_or(SEEDS, |count| count.parse().unwrap());
     let mut output = String::new();
+    let mut violations = Vec::new();
     let mut success_count = 0;
     for seed in 0..seeds {
         let mut scenario = Scenario::new(seed, None);
-        if let Err(violation) = scenario.run() {
-            panic!("seed {seed}: {violation}\n{}", scenario.world.output);
-        }
+        violations
+            .extend(scenario.run().err().map(|violation| format!("seed {seed}: {violation}")));
         success_count += u64::from(!scenario.world.output.contains("leaving out"));
         output += &scenario.world.output;
     }
 
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
     assert!(success_count > seeds / 2, "only {success_count} seeds have no conflict");
     for situation in [
         "leases have expired",

@@ -299,7 +299,7 @@ impl World {
     /// Only the keys that a run keeps are excused from its comparison.
     fn apply_choices(&mut self, run: &MirrorRun) {
         let keeps = run.choices.differing == Some(DifferingKeysAction::Keep);
-        let ModelTarget { keys, foreign_keys, .. } = &mut self.target;
+        let ModelTarget { keys, foreign_keys, foreign_puts, .. } = &mut self.target;
         for (key, scanned) in run.scanned.iter().filter(|(key, _)| *key != CHECKPOINT_KEY) {
             let content = |pair: &KeyValue| (pair.value.clone(), pair.version, pair.lease);
             let is_equal = self.source.keys.get(key).map(content) == Some(content(scanned));
@@ -309,6 +309,7 @@ impl World {
                 foreign_keys.insert(key.clone(), self.source.revision);
             } else if keys.get(key) == Some(scanned) {
                 foreign_keys.remove(key);
+                foreign_puts.remove(key);
             }
         }
     }
