@@ -185,12 +185,11 @@ class Move:
                     self.campaign(name)
             self.check_election(["first", "second", "third", "fourth", "fifth"])
 
-            # A candidate resigns when it is terminated.
-            for name in "first", "second":
-                self.box.terminate(name)
-            self.check_election(["third", "fourth", "fifth"])
-            for name in "fourth", "fifth":
-                self.box.terminate(name)
+            # The leader resigns when it is terminated.
+            self.box.terminate("first")
+            self.check_election(["second", "third", "fourth", "fifth"])
+            for name in "second", "fourth", "fifth":
+                self.box.kill(name)
 
     def move_counter(self) -> None:
         """Numbers ledgers as Pulsar does: by the previous version of a key without a value."""
@@ -252,13 +251,15 @@ class Move:
         password = self.box.write("password", "secret")
         policy = self.box.write(
             "users.yaml",
-            "enabled: true\nroles: {shop: [{access: readwrite, prefix: shop/}]}\n"
+            "enabled: false\nroles: {shop: [{access: readwrite, prefix: shop/}]}\n"
             "users: {root: {password-file: password}, ann: {password-file: password, roles: [shop]}}\n",
         )
-        old = ["--endpoints", self.old.addresses[0], "--timeout=1m"]
-        self.run(["mokv", "auth", "apply", policy, *old])
-        self.run(["mokv", "auth", "apply", policy, "--timeout=1m"])
-        self.run(PERMIT, MOKV_USER="root:secret")
+        old, new = (["--endpoints", side.addresses[0], "--timeout=1m"] for side in (self.old, self.new))
+        for side in old, new:
+            self.run(["mokv", "auth", "apply", policy, *side])
+        self.run(PERMIT)
+        for side in old, new:
+            self.run(["mokv", "auth", "enable", *side])
 
         write = ["mokv", "set", "shop/last", "v", "--user=ann:secret", *old]
         users = f"--user ann --password-file {password} --from-user ann --from-password-file {password}"
@@ -266,7 +267,8 @@ class Move:
             self.run(write)
             self.run(MAKE_READ_ONLY, MOKV_USER="root:secret")
             self.run(["sh", "-c", '"$@"; [ $? = 6 ]', "sh", *write])
-        check(self.run(["mokv", "get", "shop/last", "--user=ann:secret"]).strip() == "v", "the last write is missing")
+        last = self.run(["mokv", "get", "shop/last", "--user=ann:secret", *new])
+        check(last.strip() == "v", "the last write is missing")
 
     def refuse_etcd_as_target(self) -> None:
         back = ["mokv", "mirror", "shop/", "--from", self.new.addresses[0], "--endpoints", self.old.addresses[0]]
