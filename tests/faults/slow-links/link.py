@@ -21,6 +21,8 @@ TUNSETIFF = 0x400454CA
 IFF_TUN_WITHOUT_HEADER = 0x1001
 # A packet that would wait longer than this is dropped, as by a router whose buffer is one round trip.
 QUEUE_S = 0.2
+NEAR_HOST = "192.0.2.1"
+FAR_HOST = "192.0.2.2"
 
 
 def _open_device(name: str) -> int:
@@ -46,8 +48,9 @@ class Link:
             subprocess.run([*prefix, "sh", "-ec", script], check=True)
 
         subprocess.run(["ip", "link", "set", "far", "netns", str(holder)], check=True)
-        configure([], "near", "192.0.2.1", "192.0.2.2")
-        configure(self.prefix, "far", "192.0.2.2", "127.0.0.1")
+        configure([], "near", NEAR_HOST, FAR_HOST)
+        configure(self.prefix, "far", FAR_HOST, "127.0.0.1")
+        subprocess.run([*self.prefix, "ip", "route", "add", NEAR_HOST, "dev", "far"], check=True)
         for ends in (near, far), (far, near):
             threading.Thread(target=self._relay_until_gone, args=ends, daemon=True).start()
 

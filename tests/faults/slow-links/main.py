@@ -13,12 +13,13 @@ import subprocess
 import sys
 import time
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from cluster import MEMBERS, Cluster
-from link import Link
-from sandbox import Failed, Sandbox, sandbox, until
+from link import FAR_HOST, Link
+from sandbox import Failed, Sandbox, flags, sandbox, until
 
 ROUND_TRIP_S = 0.2
 SLACK_S = 10
@@ -215,37 +216,49 @@ def undo(run: Run) -> None:
     run.expect_stored("undo/", pairs)
 
 
-def mirror(run: Run) -> None:
-    """Both clusters are behind the link, so each value crosses it once in each direction."""
-    pairs = run.fill(run.pairs("mirror/"))
-    target = f"--endpoints={Cluster(run.box, ['target']).launch().addresses[0]}"
-    command = [*run.link.prefix, *run.mokv, "mirror", "mirror/", f"--from={run.cluster.addresses[0]}", target]
-
-    def is_copied() -> bool:
-        return parse(run.near("export", "--prefix=mirror/", target)) == pairs
-
+@contextmanager
+def mirroring(run: Run, name: str, data_bytes: int, *words: str) -> Iterator[None]:
+    """Runs a mirror beside the members during a block, and checks the times of its first copy and of its end."""
     began = time.monotonic()
-    run.box.start("mirror", command)
-    process = run.box.processes["mirror"]
+    run.box.start(name, [os.environ["MOKV"], "mirror", *words])
+    process = run.box.processes[name]
     try:
-        until(lambda: run.box.tail("mirror"), lambda: "caught up" in run.box.tail("mirror"))
-        run.check_time("mirror", size_of(pairs), began)
-        expect("whether the target has the keys", is_copied(), True)
-
-        pairs = run.fill(run.pairs("mirror/"))
-        began = time.monotonic()
-        until("the target has the writes", is_copied, max_pause_s=1)
-        run.check_time("mirror, with new writes", size_of(pairs), began)
+        until(lambda: run.box.tail(name), lambda: "caught up" in run.box.tail(name))
+        run.check_time(name, data_bytes, began)
+        yield
 
         # The final comparison reads the source's values again, and the target's keys.
         began = time.monotonic()
         process.terminate()
-        until(lambda: run.box.tail("mirror"), lambda: process.poll() is not None)
-        expect(f"the mirror's exit code ({run.box.tail('mirror')})", process.returncode, 0)
-        run.check_time("mirror, at its end", size_of(pairs) + size_of(dict.fromkeys(pairs, "")), began)
+        until(lambda: run.box.tail(name), lambda: process.poll() is not None)
+        expect(f"the exit code ({run.box.tail(name)})", process.returncode, 0)
+        run.check_time(f"{name}, at its end", data_bytes, began)
     finally:
-        run.box.kill("mirror")
-        run.box.kill("target")
+        run.box.kill(name)
+
+
+def mirror(run: Run) -> None:
+    """Copies keys to a server behind the link, follows their changes, and copies them back."""
+    near, far = run.cluster.addresses[0], f"{FAR_HOST}:8400"
+    settings = flags(data_dir="far", node_name="far", bind_addr=f"{FAR_HOST}:8401", rpc_port=8400)
+    run.box.start("far", [*run.link.prefix, os.environ["MOKV"], "--bootstrap", *settings])
+    try:
+        run.near("set", "ready", "", f"--endpoints={far}")
+        pairs = run.fill(run.pairs("there/"))
+        with mirroring(run, "mirror-there", size_of(pairs), "there/", f"--from={near}", f"--endpoints={far}"):
+            began = time.monotonic()
+            pairs = run.fill(run.pairs("there/"))
+            run.near("set", "there/last", "")
+            get = ("get", "there/last", f"--endpoints={far}")
+            until("the last write arrives", lambda: run.call([], *get).returncode == 0, max_pause_s=1)
+            run.check_time("mirror-there, with new writes", size_of(pairs), began)
+
+        back = ("there/", "--to-prefix=back/", f"--from={far}", f"--endpoints={near}")
+        with mirroring(run, "mirror-back", size_of(pairs), *back):
+            copies = {key.replace("there/", "back/"): value for key, value in pairs.items()}
+            run.expect_stored("back/", copies | {"back/last": ""})
+    finally:
+        run.box.kill("far")
 
 
 def single_values(run: Run) -> None:

@@ -195,14 +195,15 @@ class Move:
         """Numbers ledgers as Pulsar does: by the previous version of a key without a value."""
 
         def next_id(side: Side) -> int:
-            return int(side.call("kv/put", key=encoded("shop/idgen"), prev_kv=True).get("prev_kv", {}).get("version", 0))
+            previous = side.call("kv/put", key=encoded("shop/idgen"), prev_kv=True).get("prev_kv", {})
+            return int(previous.get("version", 0))
 
         ids = [next_id(self.old) for _ in range(40)]
         with self.mirroring("--further delete --differing overwrite"):
             with self.box.paused(["mirror"]):
                 ids += [next_id(self.old) for _ in range(10)]
             ids.append(next_id(self.old))
-        check("fencing tokens will fall" in self.box.log("mirror").read_text(), "the mirror has not warned of its revision")
+        check("fencing tokens will fall" in self.box.tail("mirror"), "the mirror has not warned of lower tokens")
 
         ids += [next_id(self.new) for _ in range(5)]
         check(ids == list(range(56)), f"the ledgers have the ids {ids}")

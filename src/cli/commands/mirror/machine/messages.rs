@@ -30,7 +30,7 @@ pub(crate) enum MirrorCall {
     CheckOtherMirrors,
     /// Reads the checkpoint, for [`MirrorInput::CheckpointRead`].
     ReadCheckpoint,
-    /// Sends a transaction that changes only the checkpoint, for [`MirrorInput::CheckpointWritten`].
+    /// Writes only the checkpoint, for [`MirrorInput::CheckpointWritten`].
     WriteCheckpoint(TxnRequest),
     /// Sends a transaction once, for [`MirrorInput::Written`].
     Write { batch: u64, request: TxnRequest },
