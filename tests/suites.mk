@@ -52,7 +52,7 @@ clear-skipped:
 # The suites of `make interop-full`, and the settings of the long runs.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies go-client-etcd go-client-proxies console console-firefox archive azurite large-puts
+	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies go-client go-client-etcd go-client-proxies console console-firefox archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test slow-links)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
@@ -181,7 +181,7 @@ process-long: server $(call built,process-tests) ## Run tests/long: floods, full
 
 tool-checks: lint-scripts deny ## Run the static checks that need other programs than Rust
 
-clients: conformance etcd-compat go-client chart ## Run the suites that need a server
+clients: conformance etcd-compat chart ## Run the suites that need a server
 
 deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 	$(call step,$@)
@@ -254,7 +254,7 @@ envtest: server ## Start controller-runtime's envtest with mökv as its etcd; bu
 
 control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
 migrate: ## Migrate clusters of etcd 3.4 to 3.7 in place, with TLS and users, and roll back in each way
-move: ## Move a registry and a program with transactions from etcd 3.4 to 3.7, with `mokv mirror`
+move: ## Move a registry, an election, counters and transactions from etcd 3.4 to 3.7, with `mokv mirror`
 import-kubernetes: ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
 undo-kubernetes: ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
 import-keys: ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
