@@ -28,6 +28,8 @@ DATA_S = 15
 MAX_KEYS = 60_000
 MAX_LEASES = 3000
 MAX_VERSIONS = 5000
+# A mirror that follows writes one transaction at a time, so more small keys would measure round trips.
+MAX_FOLLOWED_KEYS = 5000
 # One request with this much takes longer than the default timeout on the slower link.
 LARGE_VALUE_BYTES = 1_000_000
 DEFAULT_TIMEOUT_S = 5
@@ -245,13 +247,17 @@ def mirror(run: Run) -> None:
     try:
         run.near("set", "ready", "", f"--endpoints={far}")
         pairs = run.fill(run.pairs("there/"))
-        with mirroring(run, "mirror-there", size_of(pairs), "there/", f"--from={near}", f"--endpoints={far}"):
+
+        # Each key crosses the link twice, because a compare guards its put.
+        sent_bytes = size_of(pairs) + size_of(dict.fromkeys(pairs, ""))
+        with mirroring(run, "mirror-there", sent_bytes, "there/", f"--from={near}", f"--endpoints={far}"):
             began = time.monotonic()
-            pairs = run.fill(run.pairs("there/"))
+            changed = run.fill(run.pairs("there/", MAX_FOLLOWED_KEYS))
+            pairs |= changed
             run.near("set", "there/last", "")
             get = ("get", "there/last", f"--endpoints={far}")
             until("the last write arrives", lambda: run.call([], *get).returncode == 0, max_pause_s=1)
-            run.check_time("mirror-there, with new writes", size_of(pairs), began)
+            run.check_time("mirror-there, with new writes", size_of(changed), began)
 
         back = ("there/", "--to-prefix=back/", f"--from={far}", f"--endpoints={near}")
         with mirroring(run, "mirror-back", size_of(pairs), *back):
