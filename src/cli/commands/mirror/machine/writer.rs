@@ -12,9 +12,9 @@
 //! attempt can be applied.
 //!
 //! One batch is in flight at a time, and the checkpoint tells whether it was applied. Only the puts
-//! of the first copy are concurrent. After an unknown outcome their keys are read again, and the
-//! batch counts as applied if a key is exactly as the batch would leave it. The mirror adopts such
-//! a key at startup too, so this assumes no more about moved programs than the start does.
+//! of the first copy are concurrent. After an unknown outcome some of their keys are read, and a
+//! batch counts as applied if one is exactly as the batch would leave it. The mirror adopts such a
+//! key at startup too, so this assumes no more about moved programs than the start does.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,9 @@ const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 2 << 20;
 /// The maximum number of concurrent batches. The writes of other clients queue behind them.
 const MAX_BATCHES: usize = 12;
+/// The number of keys that are read to learn whether a concurrent batch was applied. One would do,
+/// but it may have expired or been changed since.
+const WITNESS_KEYS: usize = 16;
 /// After this many unknown outcomes in a row, the link may be too slow for a whole revision of the
 /// source, so that revision is split. An election causes fewer.
 const MAX_WHOLE_ATTEMPTS: u32 = 3;
@@ -308,7 +311,9 @@ impl TargetWriter {
         let batch = self.batches.get_mut(&id).expect("the batch is in flight");
         batch.state = MirrorBatchState::Inspecting { may_be_applied };
 
-        let keys = Vec::from_iter(batch.writes().map(|(change, _)| change.key.clone()));
+        let step = if may_be_applied { batch.writes.len().div_ceil(WITNESS_KEYS) } else { 1 };
+        let keys =
+            Vec::from_iter(batch.writes().step_by(step).map(|(change, _)| change.key.clone()));
         let old_leases = keys.iter().map(|key| self.ledger.lease_of(key));
         let leases = old_leases.chain(batch.writes.iter().map(|write| write.lease));
         let leases = Vec::from_iter(BTreeSet::from_iter(leases.filter(|id| *id != 0)));
@@ -330,10 +335,10 @@ impl TargetWriter {
             if let Some(revision) = revisions.min() {
                 return self.complete(id, revision);
             }
-        }
-
-        for (change, _) in batch.writes() {
-            self.ledger.record_read(&change.key, found.get(&change.key).copied());
+        } else {
+            for (change, _) in batch.writes() {
+                self.ledger.record_read(&change.key, found.get(&change.key).copied());
+            }
         }
         self.retry(id);
     }
