@@ -49,7 +49,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct BenchOptions {
-    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands, mirror, counters and expiring]
+    /// Parts and rows to measure [default: all but ghz, workloads, go-client, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands, mirror, counters and expiring]
     names: Vec<String>,
     /// Number of rounds [default: 5; with counters: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]

@@ -11,6 +11,7 @@ mod event;
 mod expiring;
 mod flags;
 mod ghz;
+mod go_client;
 mod growth;
 mod idle_and_restart;
 mod kubernetes;
@@ -65,6 +66,7 @@ const PARTS: &[BenchPart] = &[
     ghz::PART,
     workloads::PART,
     pipeline::PART,
+    go_client::PART,
     rates::EVERYDAY,
     flags::IO,
     flags::EXECUTORS,
@@ -97,6 +99,7 @@ const PARTS: &[BenchPart] = &[
 const OPTIONAL: &[&str] = &[
     "ghz",
     "workloads",
+    "go-client",
     "restart",
     "secure-shards",
     "cores",
