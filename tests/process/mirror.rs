@@ -131,7 +131,8 @@ async fn a_renamed_prefix_has_its_versions_and_leases_and_every_write_from_befor
 
     let result = wait_for_exit(mirror).await;
     result.says(0, &format!("stopped: 491 keys at revision {last} "));
-    result.says(0, "the last write to the source's keys was seen");
+    result.says(0, "the last put in the source was seen");
+    result.says(0, "the last delete in the source was seen");
     assert_eq!(state(&to, "team/shop/").await, state(&from, "app/").await);
     assert_eq!(state(&to, "").await.len(), 492);
     assert!(state(&to, "mokv/mirrors/team/shop/").await[0].contains(r#"\"ended\":true"#));
@@ -193,6 +194,9 @@ async fn a_restarted_mirror_knows_its_leased_keys_and_waits_for_the_end_of_other
     from.set_with_lease("app/restarts", "new", from.grant(HOUR).await.unwrap().id).await.unwrap();
     let stays = to.get("app/stays").await.unwrap();
 
+    let result = stop(start(&source, &target, "app/").await).await;
+    result.says(FAILED, "a put was left out: \"app/moves\"");
+
     let mirror = start(&source, &target, "app/").await;
     assert_eq!(state(&to, "app/").await, ["moves=moved 2+", "restarts=new 2+", "stays=old 1+"]);
     assert_eq!(to.get("app/stays").await.unwrap(), stays);
@@ -203,6 +207,32 @@ async fn a_restarted_mirror_knows_its_leased_keys_and_waits_for_the_end_of_other
 }
 
 #[tokio::test]
+async fn a_restart_keeps_an_increment_and_a_delete_and_a_stop_restores_an_expired_key() {
+    let source = Cluster::start(1).await;
+    let target = Cluster::start(1).await;
+    let from = source.client();
+    let to = target.client();
+    from.set_with_ttl("app/count", "1", HOUR).await.unwrap();
+    from.set("app/done", "").await.unwrap();
+    from.set("app/service", "old").await.unwrap();
+    stop(start(&source, &target, "app/").await).await.ok();
+
+    to.add("app/count", 1).await.unwrap();
+    to.delete("app/done").await.unwrap();
+    run(&source, &target, "app/").await.says(
+        FAILED,
+        "different in the target: \"app/count\"\nmokv: deleted in the target: \"app/done\"",
+    );
+
+    let mirror = start(&source, &target, "app/ --differing keep").await;
+    let lease = to.grant(HOUR).await.unwrap().id;
+    to.set_with_lease("app/service", "moved", lease).await.unwrap();
+    to.revoke(lease).await.unwrap();
+    stop(mirror).await.ok();
+    assert_eq!(state(&to, "app/").await, ["count=2 2+", "service=old 1"]);
+}
+
+#[tokio::test]
 async fn checkpoints_keep_mirrors_apart_and_are_never_copied() {
     let one = Cluster::start(1).await;
     let other = Cluster::start(1).await;
@@ -210,6 +240,8 @@ async fn checkpoints_keep_mirrors_apart_and_are_never_copied() {
 
     let first = start(&one, &other, "app/").await;
     run(&one, &other, "app/jobs/").await.says(FAILED, "run `mokv delete mokv/mirrors/app/ ");
+    run(&one, &other, "b/ --to-prefix app/").await.says(FAILED, "another mirror writes");
+    run(&one, &other, "b/ --to-prefix mokv/mirrors/b/").await.says(2, "reserved for checkpoints");
     run(&other, &one, "--all").await.says(FAILED, "in the opposite direction");
 
     let second = start(&one, &other, "app/").await;
@@ -291,6 +323,7 @@ async fn the_writes_of_other_clients_stay_and_only_a_lost_put_is_a_failure() {
 
     from.delete("app/4").await.unwrap();
     stop(start(&source, &target, "app/ --further delete --differing keep").await).await.ok();
+    assert!(to.get("app/3").await.is_err());
     assert!(to.get("app/4").await.is_err() && to.get("app/2").await.unwrap().value == "moved");
 }
 
@@ -334,6 +367,12 @@ async fn a_source_that_comes_back_empty_ends_the_mirror_and_deletes_nothing() {
     fs::remove_dir_all(&source.nodes[0].data_dir).unwrap();
     source.start_node(0);
     wait_for_exit(mirror).await.says(FAILED, "the cluster has gone back");
+
+    // The checkpoint of the failed mirror would block one with another source.
+    let to = target.client();
+    let checkpoint = to.get("mokv/mirrors/app/").await.unwrap().value;
+    let ended = str::from_utf8(&checkpoint).unwrap().replace("false", "true");
+    to.set("mokv/mirrors/app/", ended).await.unwrap();
     run(&source, &target, "app/ --further delete").await.says(FAILED, "lacks 1 of 1 sampled keys");
     run(&source, &target, "typo/ --to-prefix app/ --further delete")
         .await

@@ -2,6 +2,7 @@
 //! during an outage.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::machine::messages::{
-    ClusterPosition, MirrorInput, MirrorStream, MirroredLease, RollbackQuery,
+    ClusterPosition, InspectedKey, MirrorInput, MirrorStream, MirroredLease, RollbackQuery,
 };
 use crate::cli::bulk::request_window::CallLimiter;
 use crate::cli::exit::{CliError, CliExitCode, warning};
@@ -146,6 +147,25 @@ impl MirrorCluster {
         Ok(self.call(async || self.client.range(request.clone()).await).await?.kvs.pop())
     }
 
+    /// Returns those of `revisions` that have put `key`, and are not compacted.
+    pub(super) async fn revisions_that_put(
+        &self,
+        key: &str,
+        revisions: BTreeSet<u64>,
+    ) -> Result<BTreeSet<u64>, CliError> {
+        let find = async |revision| {
+            let request = RangeRequest::new(key).at_revision(revision).keys_only();
+            match self.with_retries(async || self.client.range(request.clone()).await).await {
+                Ok(response) => {
+                    Ok(response.kvs.first().map(KeyValue::revision).filter(|put| *put == revision))
+                }
+                Err(error) if error.is_compacted() => Ok(None),
+                Err(error) => Err(self.error(error)),
+            }
+        };
+        Ok(self.calls.call_each(revisions, find).await?.into_iter().flatten().collect())
+    }
+
     /// Sends a transaction that may be repeated.
     pub(super) async fn write_checkpoint(
         &self,
@@ -171,16 +191,42 @@ impl MirrorCluster {
         batch: u64,
         keys: Vec<Bytes>,
         with_values: bool,
-        leases: &[i64],
+        mut leases: Vec<i64>,
     ) -> Result<MirrorInput, CliError> {
-        let pairs =
-            self.calls.call_each(keys, async |key| self.get(&key, with_values).await).await?;
-        let ended = self.look_up(leases).await?.into_iter().filter(|(_, ttl_ms)| ttl_ms.is_none());
-        Ok(MirrorInput::Inspected {
-            batch,
-            pairs: pairs.into_iter().flatten().collect(),
-            ended_leases: ended.map(|(id, _)| id).collect(),
-        })
+        let read = async |key: Bytes| Ok((key.clone(), self.get(&key, with_values).await?));
+        let pairs = self.calls.call_each(keys, read).await?;
+
+        let missing = pairs.iter().filter(|(_, pair)| pair.is_none()).map(|(key, _)| &**key);
+        let missing = BTreeSet::from_iter(missing);
+        let last_leases = self.call(async || self.last_leases(&missing).await).await?;
+        leases.extend(BTreeSet::from_iter(last_leases.values().filter(|id| **id != 0)));
+        let ended = self.look_up(&leases).await?.into_iter().filter(|(_, ttl_ms)| ttl_ms.is_none());
+        let ended_leases = Vec::from_iter(ended.map(|(id, _)| id));
+
+        let keys = pairs.into_iter().map(|(key, pair)| {
+            let found = InspectedKey::new(pair, last_leases.get(&key).copied(), &ended_leases);
+            (key, found)
+        });
+        Ok(MirrorInput::Inspected { batch, keys: keys.collect(), ended_leases })
+    }
+
+    /// Returns the lease that each of `keys` had before its last delete, if the history has that.
+    async fn last_leases(&self, keys: &BTreeSet<&[u8]>) -> Result<BTreeMap<Bytes, i64>, Error> {
+        let mut leases = BTreeMap::new();
+        let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(leases) };
+        let range = Keys::between(first, [last, &b"\0"[..]].concat());
+        let request = WatchCreateRequest::new(range).deletes_only().with_previous();
+
+        let mut history = self.client.history(request).await?;
+        while let Some(next) = unless_compacted(history.next_part().await)? {
+            let Some(events) = next else { return Ok(leases) };
+            let versions = events.into_iter().filter_map(|event| event.prev_kv);
+            let versions = versions.filter(|pair| keys.contains(&*pair.key));
+            leases.extend(versions.map(|pair| (pair.key, pair.lease)));
+        }
+
+        // A compaction has overtaken the read, so a later delete may be lost.
+        Ok(BTreeMap::new())
     }
 
     /// Returns the granted TTL of each lease in milliseconds, or `None` if it has ended.

@@ -105,10 +105,14 @@ impl<'a> MirrorDriver<'a> {
                 .get(self.checkpoint_key.as_bytes(), true)
                 .await
                 .map(MirrorInput::CheckpointRead),
+            MirrorCall::FindOwnRevisions(revisions) => target
+                .revisions_that_put(&self.checkpoint_key, revisions)
+                .await
+                .map(MirrorInput::OwnRevisionsFound),
             MirrorCall::WriteCheckpoint(request) => target.write_checkpoint(request).await,
             MirrorCall::Write { batch, request } => Ok(target.write(batch, request).await),
             MirrorCall::Inspect { batch, keys, with_values, leases } => {
-                target.inspect(batch, keys, with_values, &leases).await
+                target.inspect(batch, keys, with_values, leases).await
             }
             MirrorCall::Grant(leases) => self.clusters.grant_all(leases).await,
             MirrorCall::Renew(ids) => target.renew_all(ids).await,

@@ -23,11 +23,11 @@ use std::hash::{BuildHasher, RandomState};
 use clap::builder::NonEmptyStringValueParser;
 
 use crate::cli::client::{ClientArgs, SourceClusterArgs};
-use crate::cli::exit::{CliError, note};
+use crate::cli::exit::{CliError, note, usage};
 use clusters::{MirrorCluster, MirrorClusterPair, MirrorSide};
 use driver::MirrorDriver;
 use machine::MirrorMachine;
-use machine::settings::{ExistingKeyArgs, MirrorPrefixes, MirrorSettings};
+use machine::settings::{CHECKPOINT_PREFIX, ExistingKeyArgs, MirrorPrefixes, MirrorSettings};
 use preflight::MirrorPreflight;
 
 const HELP: &str = "\
@@ -42,8 +42,9 @@ which the mirror renews until the source deletes the keys. Once it has caught up
 up to 500 keys and 1 MiB.
 
 The mirror overwrites and deletes only what it has written itself. It leaves a key alone that another client has changed \
-in the target; if a put was left out for that, it names the key, and exits with 1. If the target has further or \
-differing keys without a lease at the start, it names them, and needs --further or --differing.
+in the target; if a put was left out for that, it names the key, and exits with 1. If the target has further, \
+differing or deleted keys at the start, it names them, and needs --further or --differing. A key with another client's \
+lease stays until that lease ends; if it still differs at the end, the mirror exits with 1, unless --differing is keep.
 
 It keeps a checkpoint in the target, at mokv/mirrors/ followed by the target's prefix, so --user must read and write that \
 key. Keys below mokv/mirrors/ are never copied.
@@ -80,6 +81,14 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
         target: args.to_prefix.clone().unwrap_or_else(|| prefix.clone()),
         source: prefix,
     };
+    if [&prefixes.source, &prefixes.target]
+        .iter()
+        .any(|prefix| prefix.starts_with(CHECKPOINT_PREFIX))
+    {
+        return Err(usage!(
+            "keys below {CHECKPOINT_PREFIX} are reserved for checkpoints; choose another prefix"
+        ));
+    }
 
     args.client.run(async |target| {
         let clusters = MirrorClusterPair {

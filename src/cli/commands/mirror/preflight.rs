@@ -82,8 +82,12 @@ impl<'a> MirrorPreflight<'a> {
         let overlap = |one: &str, other: &str| one.starts_with(other) || other.starts_with(one);
 
         if self.reads_target_checkpoints {
-            for (key, prefix, _) in running_mirrors(&self.clusters.target).await? {
-                if prefix != *target && overlap(&prefix, target) {
+            for (key, prefix, checkpoint) in running_mirrors(&self.clusters.target).await? {
+                // A restart takes over the checkpoint of its earlier run.
+                let is_same = prefix == *target
+                    && checkpoint.source_prefix == *source
+                    && checkpoint.source_id == self.source_id;
+                if !is_same && overlap(&prefix, target) {
                     let delete = self.client_args.advice("delete").operand(key);
                     let error =
                         failed!("another mirror writes the overlapping prefix {}", quote(prefix));

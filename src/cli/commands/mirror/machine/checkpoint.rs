@@ -29,7 +29,8 @@ const CLAIM_VERSION_STEP: u64 = 1_000_000_000;
 pub(crate) struct MirrorCheckpoint {
     pub(crate) source_id: u64,
     pub(crate) source_prefix: String,
-    /// The newest revision of the source whose changes the mirror has written.
+    /// The source's revision up to which the mirror has written or skipped all changes. It is 0
+    /// until the first copy is complete.
     pub(super) source_revision: u64,
     /// Determines the ids of the mirror's leases. It stays the same across restarts.
     pub(super) salt: u64,
@@ -103,7 +104,13 @@ impl HeldCheckpoint {
     /// checkpoint from before, in either branch.
     pub(super) fn claim(&self) -> TxnRequest {
         let put = PutRequest::new(&self.key, self.current.encode()).with_version(self.min_version);
-        TxnRequest::new()
+        let mut request = TxnRequest::new();
+
+        // A target that has gone back since the checkpoint was read lacks keys that it records.
+        if let Some(older_version) = self.min_version.checked_sub(CLAIM_VERSION_STEP + 1) {
+            request = request.when(Compare::version(&self.key).greater_than(older_version));
+        }
+        request
             .when(Compare::version(&self.key).less_than(self.min_version))
             .then(RangeRequest::new(&self.key))
             .then(put)

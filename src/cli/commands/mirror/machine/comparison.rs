@@ -46,8 +46,9 @@ pub(super) struct MirrorComparison {
     pub(super) began_ms: u64,
     /// The keys of the source that were read so far, and the number of all.
     pub(super) progress: (u64, u64),
-    /// True if the source has changed a key after `plan.position`.
-    pub(super) has_found_changes: bool,
+    /// True if the source has put a key after `plan.position`.
+    pub(super) has_found_puts: bool,
+    pub(super) has_found_deletes: bool,
     /// The target's creation revisions of the mirror's leased keys.
     create_revisions: BTreeMap<Box<[u8]>, i64>,
     /// The source's candidates, each with a flag that is true if it must be written.
@@ -80,7 +81,8 @@ impl MirrorComparison {
             revision: 0,
             began_ms: now_ms,
             progress: (0, 0),
-            has_found_changes: false,
+            has_found_puts: false,
+            has_found_deletes: false,
             create_revisions: BTreeMap::new(),
             candidates: Vec::new(),
             candidate_writes: VecDeque::new(),
@@ -177,7 +179,7 @@ impl MirrorComparison {
                     Some(last) => self.last_deleted = last.clone(),
                     None => self.step = ComparisonStep::Done,
                 }
-                self.has_found_changes |= !keys.is_empty();
+                self.has_found_deletes |= !keys.is_empty();
                 keys.into_iter().for_each(|key| writer.backlog.push(MirroredChange::delete(key)));
             }
             _ => return false,
@@ -191,7 +193,7 @@ impl MirrorComparison {
         let Some(put) = MirroredChange::of_pair(pair, self.revision, &settings.prefixes) else {
             return;
         };
-        self.has_found_changes |= is_new;
+        self.has_found_puts |= is_new;
 
         let differs = writer.ledger.mark_in_source(&put);
         if put.rank.is_some() && self.plan.phase.admits(true) {

@@ -8,10 +8,12 @@
 //! |---|---|
 //! | the key, with that revision | the mirror |
 //! | the key, with another revision and any value | another client |
-//! | no key, and the key's lease has ended | none, so the mirror copies it again |
+//! | no key, and its last lease has ended | none, so the mirror copies it again |
 //! | no key, otherwise | another client, which has deleted it |
 //!
-//! The key of another client stays so until its lease ends, or the source deletes the key.
+//! The key of another client stays so until its lease ends, or the source deletes the key. The last
+//! lease of a missing key comes from the target's history, because another client may have put the
+//! key with a lease that the mirror has never seen.
 //!
 //! An entry has a hash instead of the value, so the memory depends only on the keys.
 
@@ -23,13 +25,16 @@ use mokv_client::KeyValue;
 
 use super::change::{MirroredChange, digest_of};
 use super::leases::TargetLeases;
-use super::messages::MirrorOutbox;
+use super::messages::{InspectedKey, MirrorOutbox};
+use super::settings::{DifferingKeysAction, ExistingKeyArgs, ExtraKeysAction};
 use crate::cli::quoting::quote;
 
 /// The maximum number of skipped puts, and of skipped deletes, whose keys are printed.
 const MAX_REPORTED_KEYS: usize = 100;
 /// The maximum number of keys by which the mirror tests whether the source has lost its data.
 const MAX_SAMPLE_KEYS: usize = 32;
+/// A revision that no key has. A write with this guard fails, so the writer inspects its key.
+const IMPOSSIBLE_REVISION: u64 = i64::MAX.cast_unsigned();
 
 /// The mirror's record of every key of the source, and of the keys that it has yet to delete.
 pub(super) struct MirrorLedger {
@@ -39,7 +44,7 @@ pub(super) struct MirrorLedger {
     /// values, so only another comparison can copy those keys again.
     pub(super) has_expired_keys: bool,
     /// The keys for which a put was left out, and that the mirror has not written since.
-    pub(super) left_out_keys: BTreeSet<Box<[u8]>>,
+    left_out_keys: BTreeSet<Box<[u8]>>,
     skipped_delete_count: usize,
 }
 
@@ -55,6 +60,8 @@ struct LedgerEntry {
     /// A revision at which the source had the key, or 0 if only the target is known to have it.
     source_revision: u64,
     value_bytes: u32,
+    /// True if the key differed from the source's at startup, and the operator has not kept it.
+    is_outdated: bool,
     /// True if the current comparison has found the key in the target.
     is_in_target: bool,
     /// True if the current comparison has found the key in the source.
@@ -65,9 +72,24 @@ struct LedgerEntry {
 enum KeyOwner {
     Mirror,
     OtherClient,
+    /// The key is missing in the target, and the writer has yet to find out why.
+    Vanished,
+    /// Another client has deleted the key.
+    Deleted,
+    /// The key is missing in the target, and its history does not tell why.
+    Unexplained,
     /// The key does not exist in the target, and no client has deleted it.
     #[default]
     Vacant,
+}
+
+/// The reason why the startup names a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExistingKeyKind {
+    Extra,
+    Differing,
+    Missing,
+    ForeignLease,
 }
 
 impl MirrorLedger {
@@ -87,11 +109,24 @@ impl MirrorLedger {
 
     /// Returns the number of the source's keys that other clients have changed in the target.
     pub(super) fn foreign_key_count(&self) -> usize {
-        self.entries.values().filter(|entry| entry.owner == KeyOwner::OtherClient).count()
+        self.entries.values().filter(|entry| entry.is_foreign()).count()
     }
 
     pub(super) fn is_foreign(&self, key: &[u8]) -> bool {
-        self.entries.get(key).is_some_and(|entry| entry.owner == KeyOwner::OtherClient)
+        self.entries.get(key).is_some_and(LedgerEntry::is_foreign)
+    }
+
+    /// Returns the keys for which the target lacks a put of the source, from before the start or
+    /// since.
+    pub(super) fn left_out_keys(&self) -> BTreeSet<&[u8]> {
+        let outdated = self.entries.iter().filter(|(_, entry)| entry.is_outdated);
+        outdated.map(|(key, _)| key).chain(&self.left_out_keys).map(|key| &**key).collect()
+    }
+
+    /// Returns the missing keys that may have expired instead of being deleted.
+    pub(super) fn unexplained_keys(&self) -> impl Iterator<Item = &[u8]> {
+        let entries = self.entries.iter().filter(|(_, entry)| entry.owner == KeyOwner::Unexplained);
+        entries.map(|(key, _)| &**key)
     }
 
     /// Returns the lease that `key` is known to have in the target, or 0.
@@ -116,8 +151,7 @@ impl MirrorLedger {
     }
 
     /// Enters a key that the target has at startup. Unless it has another client's lease, it counts
-    /// as the mirror's until [`MirrorLedger::compare_adopted`] or
-    /// [`MirrorLedger::remove_extra_keys`] decides otherwise.
+    /// as the mirror's until [`MirrorLedger::apply_choices`] decides otherwise.
     pub(super) fn adopt(&mut self, pair: &KeyValue) {
         let is_foreign = pair.lease != 0 && !self.leases.is_own(pair.lease);
         let entry = LedgerEntry {
@@ -131,40 +165,75 @@ impl MirrorLedger {
         self.insert(&pair.key, entry);
     }
 
-    /// Compares a key of the source with the one that was adopted. Returns true if that has no
-    /// lease and differs, so that the operator must decide. It then becomes another client's,
-    /// unless the operator `overwrites` it.
-    pub(super) fn compare_adopted(&mut self, put: &MirroredChange, overwrites: bool) -> bool {
-        let Some(entry) = self.entries.get_mut(&*put.key) else { return false };
+    /// Compares a key of the source with the one that was adopted. If `was_copied`, the target has
+    /// had this put, and no lease of the mirror can have removed it.
+    pub(super) fn compare_adopted(&mut self, put: &MirroredChange, was_copied: bool) {
+        if was_copied && !self.entries.contains_key(&*put.key) {
+            self.insert(
+                &put.key,
+                LedgerEntry { owner: KeyOwner::Vanished, ..LedgerEntry::default() },
+            );
+        }
+        let Some(entry) = self.entries.get_mut(&*put.key) else { return };
         let digest = put.digest().expect("a list has only puts");
-        entry.is_in_source = true;
 
-        let is_lasting = entry.owner == KeyOwner::Mirror && entry.lease == 0;
-        let differs = is_lasting && (entry.digest != digest || put.lease != 0);
-        if differs && !overwrites {
-            entry.owner = KeyOwner::OtherClient;
-            entry.revision = 0;
-        }
-        if entry.owner == KeyOwner::OtherClient {
-            entry.digest = digest;
-        }
-        differs
+        let has_wrong_lease = match entry.owner {
+            KeyOwner::Mirror => entry.lease == 0 && put.lease != 0,
+            _ => put.lease == 0,
+        };
+        entry.is_outdated = entry.digest != digest || has_wrong_lease;
+        entry.digest = digest;
+        entry.is_in_source = true;
     }
 
-    /// Passes each adopted key without a lease that the source lacks to `report`. Forgets it,
-    /// unless the operator `deletes` it. Also forgets the keys that only other clients have.
-    pub(super) fn remove_extra_keys(&mut self, deletes: bool, mut report: impl FnMut(&[u8])) {
-        self.entries.retain(|key, entry| match entry.owner {
-            _ if entry.is_in_source => true,
-            KeyOwner::Mirror if entry.lease != 0 => true,
-            KeyOwner::Mirror => {
-                report(key);
-                deletes
+    /// Returns the revisions of the adopted keys that have a lease of the mirror, and that it would
+    /// overwrite or delete.
+    pub(super) fn doubtful_revisions(&self) -> BTreeSet<u64> {
+        let leased = self
+            .entries
+            .values()
+            .filter(|entry| entry.owner == KeyOwner::Mirror && entry.lease != 0);
+        leased.filter(|entry| !entry.is_equal()).map(|entry| entry.revision).collect()
+    }
+
+    /// Decides on each adopted key by the table in the doc of `startup`, and passes those that the
+    /// operator must know of to `report`. An earlier run has written the `own_revisions`.
+    pub(super) fn apply_choices(
+        &mut self,
+        choices: ExistingKeyArgs,
+        own_revisions: &BTreeSet<u64>,
+        mut report: impl FnMut(ExistingKeyKind, &[u8]),
+    ) {
+        let deletes = choices.further == Some(ExtraKeysAction::Delete);
+        let keeps = choices.differing == Some(DifferingKeysAction::Keep);
+
+        self.entries.retain(|key, entry| {
+            let is_own = entry.lease != 0 && own_revisions.contains(&entry.revision);
+            let kind = match entry.owner {
+                KeyOwner::Mirror if is_own || entry.is_equal() => return true,
+                KeyOwner::Mirror if entry.is_in_source => ExistingKeyKind::Differing,
+                KeyOwner::Mirror => ExistingKeyKind::Extra,
+                KeyOwner::OtherClient => ExistingKeyKind::ForeignLease,
+                KeyOwner::Vanished => ExistingKeyKind::Missing,
+                _ => return entry.is_in_source,
+            };
+            report(kind, key);
+
+            entry.is_outdated &= !keeps;
+            match kind {
+                ExistingKeyKind::Differing if keeps => {
+                    entry.owner = KeyOwner::OtherClient;
+                    entry.revision = 0;
+                }
+                ExistingKeyKind::Missing if !keeps => entry.owner = KeyOwner::Vacant,
+                _ => {}
             }
-            KeyOwner::OtherClient | KeyOwner::Vacant => {
+
+            let stays = entry.is_in_source || kind == ExistingKeyKind::Extra && deletes;
+            if !stays {
                 self.leases.release(entry.lease);
-                false
             }
+            stays
         });
     }
 
@@ -186,7 +255,7 @@ impl MirrorLedger {
     pub(super) fn mark_in_target(&mut self, pair: &KeyValue) -> bool {
         let Some(entry) = self.entries.get_mut(&*pair.key) else { return false };
         entry.is_in_target = true;
-        entry.observe(Some(pair), &mut self.leases);
+        entry.observe(pair, &mut self.leases);
         entry.owner == KeyOwner::Mirror
     }
 
@@ -197,13 +266,18 @@ impl MirrorLedger {
         entry.is_in_source = true;
         entry.source_revision = put.revision;
 
+        if entry.owner == KeyOwner::OtherClient && !entry.is_in_target {
+            entry.owner = KeyOwner::Vanished;
+        }
+
         let has_changed = Some(entry.digest) != put.digest();
         match entry.owner {
             KeyOwner::Mirror => {
-                has_changed || !entry.is_in_target || entry.lease != self.leases.id_for(put.lease)
+                let has_wrong_lease = entry.lease != self.leases.id_for(put.lease);
+                has_changed || has_wrong_lease || entry.is_outdated || !entry.is_in_target
             }
-            KeyOwner::OtherClient => has_changed,
-            KeyOwner::Vacant => true,
+            KeyOwner::OtherClient | KeyOwner::Deleted | KeyOwner::Unexplained => has_changed,
+            KeyOwner::Vanished | KeyOwner::Vacant => true,
         }
     }
 
@@ -223,11 +297,12 @@ impl MirrorLedger {
         };
         match (entry.owner, &change.value) {
             (KeyOwner::Mirror, _) => return Some(entry.revision),
+            (KeyOwner::Vanished, _) => return Some(IMPOSSIBLE_REVISION),
             (KeyOwner::Vacant, Some(_)) => return Some(0),
             // The report that its lease has ended may be outdated.
             (KeyOwner::Vacant, None) if entry.revision != 0 => return Some(entry.revision),
             (KeyOwner::Vacant, None) => self.remove(key),
-            (KeyOwner::OtherClient, None) => {
+            (KeyOwner::OtherClient | KeyOwner::Deleted | KeyOwner::Unexplained, None) => {
                 self.remove(key);
                 self.skipped_delete_count += 1;
                 if self.skipped_delete_count <= MAX_REPORTED_KEYS {
@@ -237,7 +312,7 @@ impl MirrorLedger {
                     ));
                 }
             }
-            (KeyOwner::OtherClient, Some(value)) => {
+            (KeyOwner::OtherClient | KeyOwner::Deleted | KeyOwner::Unexplained, Some(value)) => {
                 let digest = digest_of(value, change.version);
                 if std::mem::replace(&mut entry.digest, digest) != digest
                     && self.left_out_keys.insert(key.into())
@@ -268,17 +343,30 @@ impl MirrorLedger {
             digest,
             source_revision: change.revision,
             value_bytes: change.value_bytes() as u32,
+            is_outdated: false,
             is_in_target: true,
             is_in_source: true,
         };
         self.insert(&change.key, entry);
     }
 
-    /// Records what a read of `key` has found after a failed write. If the key is missing, the
-    /// caller must first report the end of its lease to [`MirrorLedger::record_ended_leases`].
-    pub(super) fn record_read(&mut self, key: &[u8], found: Option<&KeyValue>) {
+    /// Records what the target has for `key` after a failed write. The caller must first report the
+    /// ended leases of the inspection to [`MirrorLedger::record_ended_leases`].
+    pub(super) fn record_read(&mut self, key: &[u8], found: &InspectedKey) {
         let vacant = LedgerEntry { is_in_source: true, ..LedgerEntry::default() };
-        self.entries.entry(key.into()).or_insert(vacant).observe(found, &mut self.leases);
+        let entry = self.entries.entry(key.into()).or_insert(vacant);
+        let (owner, lease) = match *found {
+            InspectedKey::Present(ref pair) => return entry.observe(pair, &mut self.leases),
+            _ if entry.owner == KeyOwner::Vacant => (KeyOwner::Vacant, 0),
+            InspectedKey::Expired => {
+                self.has_expired_keys = true;
+                (KeyOwner::Vacant, 0)
+            }
+            InspectedKey::Deleted { lease } if self.leases.is_own(lease) => (KeyOwner::Deleted, 0),
+            InspectedKey::Deleted { lease } => (KeyOwner::Deleted, lease),
+            InspectedKey::Missing => (KeyOwner::Unexplained, 0),
+        };
+        entry.disown(owner, lease, &mut self.leases);
     }
 
     /// Records that the target lacks the leases `ids`, and so has deleted their keys.
@@ -312,18 +400,33 @@ impl MirrorLedger {
 }
 
 impl LedgerEntry {
-    /// Decides on the owner by the table in the module's doc.
-    fn observe(&mut self, found: Option<&KeyValue>, leases: &mut TargetLeases) {
-        self.owner = match found {
-            Some(pair) if pair.revision() == self.revision => KeyOwner::Mirror,
-            None if self.owner == KeyOwner::Vacant => KeyOwner::Vacant,
-            _ => KeyOwner::OtherClient,
-        };
-        if self.owner != KeyOwner::Mirror {
-            self.revision = 0;
-        }
+    fn is_foreign(&self) -> bool {
+        !matches!(self.owner, KeyOwner::Mirror | KeyOwner::Vacant)
+    }
 
-        let lease = found.map_or(0, |pair| pair.lease);
+    /// Returns whether the startup has found the same key in the source.
+    fn is_equal(&self) -> bool {
+        self.is_in_source && !self.is_outdated
+    }
+
+    /// Decides on the owner of a key that exists, by the table in the module's doc.
+    fn observe(&mut self, pair: &KeyValue, leases: &mut TargetLeases) {
+        if pair.revision() == self.revision {
+            self.owner = KeyOwner::Mirror;
+            self.set_lease(pair.lease, leases);
+        } else {
+            self.disown(KeyOwner::OtherClient, pair.lease, leases);
+        }
+    }
+
+    /// Records that the mirror's write is gone.
+    fn disown(&mut self, owner: KeyOwner, lease: i64, leases: &mut TargetLeases) {
+        self.owner = owner;
+        self.revision = 0;
+        self.set_lease(lease, leases);
+    }
+
+    fn set_lease(&mut self, lease: i64, leases: &mut TargetLeases) {
         leases.hold(lease);
         leases.release(std::mem::replace(&mut self.lease, lease));
     }

@@ -1,10 +1,16 @@
 //! Defines the inputs and the actions that connect the mirror's state machine with its driver.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use mokv_client::etcdserverpb::TxnResponse;
 use mokv_client::{Error, Event, KeyValue, TxnRequest};
 
 use crate::cli::exit::CliError;
+use crate::cli::quoting::quote;
+
+/// The maximum number of keys of one kind that are printed.
+const MAX_PRINTED_KEYS: usize = 20;
 
 /// An effect that the driver must execute.
 #[derive(Debug)]
@@ -30,12 +36,15 @@ pub(crate) enum MirrorCall {
     CheckOtherMirrors,
     /// Reads the checkpoint, for [`MirrorInput::CheckpointRead`].
     ReadCheckpoint,
+    /// Finds those of the target's revisions that have put the checkpoint, as far as its history
+    /// has them, for [`MirrorInput::OwnRevisionsFound`].
+    FindOwnRevisions(BTreeSet<u64>),
     /// Writes only the checkpoint, for [`MirrorInput::CheckpointWritten`].
     WriteCheckpoint(TxnRequest),
     /// Sends a transaction once, for [`MirrorInput::Written`].
     Write { batch: u64, request: TxnRequest },
-    /// Reads `keys` in the target, and afterwards looks up `leases` there, for
-    /// [`MirrorInput::Inspected`].
+    /// Reads `keys` in the target, and the history of the missing ones. Afterwards looks up
+    /// `leases` there, for [`MirrorInput::Inspected`].
     Inspect { batch: u64, keys: Vec<Bytes>, with_values: bool, leases: Vec<i64> },
     /// Grants leases in the target with the TTLs that they have in the source, for
     /// [`MirrorInput::Granted`]. It renews a lease that exists already.
@@ -109,21 +118,36 @@ pub(crate) enum MirrorInput {
         lost_count: usize,
     },
     CheckpointRead(Option<KeyValue>),
+    OwnRevisionsFound(BTreeSet<u64>),
     CheckpointWritten(TxnResponse),
     Written {
         batch: u64,
         result: Result<TxnResponse, Error>,
     },
-    /// The inspected keys that exist, and the inspected leases that do not.
+    /// The inspected keys, and the inspected leases that do not exist.
     Inspected {
         batch: u64,
-        pairs: Vec<KeyValue>,
+        keys: BTreeMap<Bytes, InspectedKey>,
         ended_leases: Vec<i64>,
     },
     /// Lease ids, each with its TTL in milliseconds.
     Granted(Vec<(i64, u64)>),
     /// Lease ids, each with its TTL in milliseconds, or `None` if it has ended.
     LeasesChecked(Vec<(i64, Option<u64>)>),
+}
+
+/// The state of a key in the target.
+#[derive(Debug)]
+pub(crate) enum InspectedKey {
+    Present(KeyValue),
+    /// The key's last version had a lease that has ended.
+    Expired,
+    /// The key's last version had this lease, which still exists, or 0.
+    Deleted {
+        lease: i64,
+    },
+    /// The history has no version of the key.
+    Missing,
 }
 
 /// The id and the current revision of a cluster.
@@ -139,6 +163,45 @@ pub(super) struct MirrorOutbox {
     pub(super) actions: Vec<MirrorAction>,
 }
 
+/// The number of some keys, and the quoted names of the first ones.
+#[derive(Default)]
+pub(super) struct PrintedKeys {
+    pub(super) count: usize,
+    names: Vec<String>,
+}
+
+impl InspectedKey {
+    /// Combines a read of the key, the lease that it had before its last delete, and a later lookup
+    /// of that lease.
+    pub(crate) fn new(
+        pair: Option<KeyValue>,
+        last_lease: Option<i64>,
+        ended_leases: &[i64],
+    ) -> InspectedKey {
+        match (pair, last_lease) {
+            (Some(pair), _) => InspectedKey::Present(pair),
+            (None, Some(lease)) if ended_leases.contains(&lease) => InspectedKey::Expired,
+            (None, Some(lease)) => InspectedKey::Deleted { lease },
+            (None, None) => InspectedKey::Missing,
+        }
+    }
+}
+
+impl PrintedKeys {
+    pub(super) fn of<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> PrintedKeys {
+        let mut printed = PrintedKeys::default();
+        keys.into_iter().for_each(|key| printed.add(key));
+        printed
+    }
+
+    pub(super) fn add(&mut self, key: &[u8]) {
+        self.count += 1;
+        if self.count <= MAX_PRINTED_KEYS {
+            self.names.push(quote(key));
+        }
+    }
+}
+
 impl MirrorOutbox {
     pub(super) fn call(&mut self, call: MirrorCall) {
         self.actions.push(MirrorAction::Call(call));
@@ -150,6 +213,14 @@ impl MirrorOutbox {
 
     pub(super) fn note(&mut self, text: impl Into<String>) {
         self.actions.push(MirrorAction::Note(text.into()));
+    }
+
+    /// Prints the first of `keys`, each on a line that starts with `label`.
+    pub(super) fn name_keys(&mut self, label: &str, keys: &PrintedKeys) {
+        keys.names.iter().for_each(|name| self.note(format!("{label}: {name}")));
+        if keys.count > keys.names.len() {
+            self.note(format!("{label}: {} more keys", keys.count - keys.names.len()));
+        }
     }
 
     pub(super) fn warn(&mut self, text: String) {

@@ -35,7 +35,7 @@ use crate::cli::bulk::quota_phase::QuotaPhase;
 use crate::cli::exit::{CliError, failed};
 use change::MirroredChange;
 use comparison::{ComparisonPlan, MirrorComparison};
-use messages::{MirrorAction, MirrorInput, MirrorOutbox, MirrorStream};
+use messages::{MirrorAction, MirrorInput, MirrorOutbox, MirrorStream, PrintedKeys};
 use probes::MirrorProbes;
 use settings::MirrorSettings;
 use startup::MirrorStartup;
@@ -57,8 +57,10 @@ pub(super) struct MirrorMachine {
     /// The earliest time for a comparison that ended leases cause. The mirror follows the source
     /// for at least as long as the last comparison took, so that it never only compares.
     repair_at_ms: u64,
-    /// The time at which the mirror last learned of a change in the source, after the first copy.
-    changed_at_ms: Option<u64>,
+    /// The time at which the mirror last learned of a put in the source, after the first copy.
+    put_at_ms: Option<u64>,
+    /// The same for a delete. It is separate, because the leases of stopped programs still expire.
+    deleted_at_ms: Option<u64>,
     has_caught_up: bool,
 }
 
@@ -81,15 +83,17 @@ enum MirrorStage {
 impl MirrorMachine {
     /// Creates a mirror, which starts with its first [`MirrorInput::Tick`].
     pub(super) fn new(settings: MirrorSettings) -> MirrorMachine {
+        let writer = TargetWriter::new(&settings);
         MirrorMachine {
-            writer: TargetWriter::new(&settings),
             settings,
-            stage: MirrorStage::Starting(MirrorStartup::default()),
+            stage: MirrorStage::Starting(MirrorStartup::new(&writer)),
+            writer,
             probes: MirrorProbes::default(),
             position: 0,
             is_stopping: false,
             repair_at_ms: 0,
-            changed_at_ms: None,
+            put_at_ms: None,
+            deleted_at_ms: None,
             has_caught_up: false,
         }
     }
@@ -151,8 +155,8 @@ impl MirrorMachine {
 
             (_, MirrorInput::Written { batch, result }) => writer.on_written(batch, result, out)?,
             (_, MirrorInput::CheckpointWritten(response)) => writer.on_fenced(&response, out)?,
-            (_, MirrorInput::Inspected { batch, pairs, ended_leases }) => {
-                writer.on_inspected(batch, &pairs, &ended_leases);
+            (_, MirrorInput::Inspected { batch, keys, ended_leases }) => {
+                writer.on_inspected(batch, &keys, &ended_leases);
             }
             (_, MirrorInput::CheckpointRead(found)) => {
                 probes.on_checkpoint_read(found.as_ref(), writer)?
@@ -194,8 +198,11 @@ impl MirrorMachine {
     fn queue(&mut self, events: Vec<Event>, revision: u64, now_ms: u64) {
         let convert = |event| MirroredChange::of_event(event, now_ms, &self.settings.prefixes);
         let changes = Vec::from_iter(events.into_iter().filter_map(convert));
-        if !changes.is_empty() {
-            self.changed_at_ms = Some(now_ms);
+        for change in &changes {
+            match change.value {
+                Some(_) => self.put_at_ms = Some(now_ms),
+                None => self.deleted_at_ms = Some(now_ms),
+            }
         }
         self.writer.backlog.push_events(&changes);
         self.position = self.position.max(revision);
@@ -288,9 +295,12 @@ impl MirrorMachine {
         let MirrorStage::Comparing(comparison) = &self.stage else {
             unreachable!("it is comparing")
         };
-        let MirrorComparison { plan, revision, began_ms, has_found_changes, .. } = **comparison;
-        if has_found_changes && self.position > 0 {
-            self.changed_at_ms = Some(out.now_ms);
+        let MirrorComparison { plan, revision, began_ms, .. } = **comparison;
+        if comparison.has_found_puts && self.position > 0 {
+            self.put_at_ms = Some(out.now_ms);
+        }
+        if comparison.has_found_deletes && self.position > 0 {
+            self.deleted_at_ms = Some(out.now_ms);
         }
         if let Some(phase) = plan.phase.after_completion() {
             return self.compare(Some(revision), phase, out);
@@ -343,13 +353,20 @@ impl MirrorMachine {
         let ledger = &self.writer.ledger;
         self.warn_of_lower_revision(out);
 
-        let seconds = (out.now_ms - self.changed_at_ms.unwrap_or(0)) as f64 / 1000.0;
-        out.note(match self.changed_at_ms {
-            Some(_) => format!("the last write to the source's keys was seen {seconds:.1} s ago"),
-            None => {
-                format!("no write to the source's keys was seen in {seconds:.1} s of mirroring")
-            }
-        });
+        for (write, at_ms) in [("put", self.put_at_ms), ("delete", self.deleted_at_ms)] {
+            let seconds = (out.now_ms - at_ms.unwrap_or(0)) as f64 / 1000.0;
+            out.note(match at_ms {
+                Some(_) => format!("the last {write} in the source was seen {seconds:.1} s ago"),
+                None => format!("no {write} in the source was seen in {seconds:.1} s of mirroring"),
+            });
+        }
+
+        let left_out_keys = PrintedKeys::of(ledger.left_out_keys());
+        out.name_keys("a put was left out", &left_out_keys);
+        out.name_keys(
+            "deleted or expired in the target",
+            &PrintedKeys::of(ledger.unexplained_keys()),
+        );
         if let count @ 1.. = ledger.foreign_key_count() {
             out.note(format!("{count} keys stay as other clients have left them in the target"));
         }
@@ -359,7 +376,7 @@ impl MirrorMachine {
             self.position
         ));
 
-        if let count @ 1.. = ledger.left_out_keys.len() {
+        if let count @ 1.. = left_out_keys.count {
             return Err(failed!(
                 "the puts of {count} keys were left out, because other clients had changed those keys in the \
                  target; compare them with the source"

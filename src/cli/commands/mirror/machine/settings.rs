@@ -36,10 +36,10 @@ pub(crate) struct MirrorPrefixes {
 // The operator's decisions about the keys that already exist in the target when the mirror starts.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct ExistingKeyArgs {
-    /// What to do with keys without a lease that only the target has at the start
+    /// What to do with keys that only the target has at the start
     #[arg(long, value_name = "ACTION", value_enum)]
     pub(crate) further: Option<ExtraKeysAction>,
-    /// What to do with keys without a lease that differ from the source's at the start
+    /// What to do with keys that differ from the source's at the start, or were deleted in the target
     #[arg(long, value_name = "ACTION", value_enum)]
     pub(crate) differing: Option<DifferingKeysAction>,
 }

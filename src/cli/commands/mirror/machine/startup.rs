@@ -1,59 +1,62 @@
 //! Takes over the keys that the target already has, and then claims the checkpoint.
 //!
-//! The ledger is only in memory, so a new run cannot know which revisions an earlier one wrote. It
-//! decides by the lease:
+//! The ledger is only in memory, so a new run decides by the first row that fits:
 //!
-//! | the key in the target has | it is |
+//! | the key in the target | it is |
 //! |---|---|
-//! | a lease of this mirror | the mirror's |
-//! | any other lease | another client's |
-//! | no lease, and the source's value and version | adopted by the mirror |
-//! | no lease, and the source lacks it | decided by `--further` |
-//! | no lease, and differs from the source's | decided by `--differing` |
+//! | has another client's lease | that client's; if it differs, a put is left out unless kept |
+//! | has the source's value and version | adopted by the mirror |
+//! | has a lease of this mirror, and a revision that also put the checkpoint | the mirror's |
+//! | is not in the source | decided by `--further` |
+//! | differs from the source's | decided by `--differing` |
+//! | is missing, though an earlier run has copied it without a lease | decided by `--differing` |
+//!
+//! The mirror's lease alone proves nothing, because a put or an increment can keep a key's lease.
 //!
 //! The claim comes last, so a start that is refused writes nothing, and stops no running mirror. If
 //! the claim shows that an earlier mirror has written meanwhile, the keys are read once more.
 
+use std::collections::BTreeSet;
+
 use super::change::MirroredChange;
 use super::checkpoint::{MirrorCheckpoint, checkpoint_in};
-use super::messages::{ClusterPosition, MirrorCall, MirrorInput, MirrorOutbox, MirrorStream};
-use super::settings::{DifferingKeysAction, ExtraKeysAction, MirrorSettings, is_checkpoint};
+use super::ledger::ExistingKeyKind;
+use super::messages::{
+    ClusterPosition, MirrorCall, MirrorInput, MirrorOutbox, MirrorStream, PrintedKeys,
+};
+use super::settings::{ExtraKeysAction, MirrorSettings, is_checkpoint};
 use super::writer::TargetWriter;
 use crate::cli::exit::{CliError, failed};
-use crate::cli::quoting::quote;
 
-/// The maximum number of extra keys, and of differing keys, that are printed.
-const MAX_PRINTED_KEYS: usize = 20;
-
-#[derive(Default)]
 pub(super) struct MirrorStartup {
     step: MirrorStartupStep,
     is_claimed: bool,
     is_source_empty: bool,
-    differing_keys: PrintedKeys,
+    /// The source's revision up to which an earlier run has copied all changes, or 0.
+    copied_revision: u64,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum MirrorStartupStep {
-    #[default]
     New,
     ListingTarget,
     ListingSource,
-    CheckingSource {
-        queried_count: usize,
-    },
+    FindingOwnRevisions { source_revision: u64 },
+    CheckingSource { queried_count: usize },
     Claiming,
     Done,
 }
 
-/// The number of some keys, and the quoted names of the first ones.
-#[derive(Default)]
-struct PrintedKeys {
-    count: usize,
-    names: Vec<String>,
-}
-
 impl MirrorStartup {
+    pub(super) fn new(writer: &TargetWriter) -> MirrorStartup {
+        MirrorStartup {
+            step: MirrorStartupStep::New,
+            is_claimed: false,
+            is_source_empty: true,
+            copied_revision: writer.checkpoint.current.source_revision,
+        }
+    }
+
     pub(super) fn is_done(&self) -> bool {
         self.step == MirrorStartupStep::Done
     }
@@ -65,7 +68,9 @@ impl MirrorStartup {
         writer: &mut TargetWriter,
         out: &mut MirrorOutbox,
     ) -> Result<(), CliError> {
-        use MirrorStartupStep::{CheckingSource, Claiming, ListingSource, ListingTarget, New};
+        use MirrorStartupStep::{
+            CheckingSource, Claiming, FindingOwnRevisions, ListingSource, ListingTarget, New,
+        };
 
         match (self.step, input) {
             (New, _) | (_, MirrorInput::StreamLost) => self.list_target(writer, out),
@@ -73,7 +78,9 @@ impl MirrorStartup {
                 let data = pairs.iter().filter(|pair| !is_checkpoint(&pair.key));
                 data.for_each(|pair| writer.ledger.adopt(pair));
             }
-            (ListingTarget, MirrorInput::StreamEnded(_)) if writer.ledger.key_count() == 0 => {
+            (ListingTarget, MirrorInput::StreamEnded(_))
+                if writer.ledger.key_count() == 0 && self.copied_revision == 0 =>
+            {
                 self.claim(writer, out);
             }
             (ListingTarget, MirrorInput::StreamEnded(_)) => {
@@ -81,20 +88,31 @@ impl MirrorStartup {
                 out.read(Some(MirrorStream::SourceKeys { revision: 0 }));
             }
             (ListingSource, MirrorInput::Page { pairs, .. }) => {
-                let overwrites = settings.choices.differing == Some(DifferingKeysAction::Overwrite);
                 for pair in pairs {
-                    let Some(put) = MirroredChange::of_pair(pair, 0, &settings.prefixes) else {
-                        continue;
-                    };
-                    self.is_source_empty = false;
-                    if writer.ledger.compare_adopted(&put, overwrites) {
-                        self.differing_keys.add(&put.key);
+                    let was_copied = pair.lease == 0 && pair.revision() <= self.copied_revision;
+                    if let Some(put) = MirroredChange::of_pair(pair, 0, &settings.prefixes) {
+                        self.is_source_empty = false;
+                        writer.ledger.compare_adopted(&put, was_copied);
                     }
                 }
             }
-            (ListingSource, MirrorInput::StreamEnded(revision)) => {
-                self.apply_choices(settings, writer, out)?;
-                self.check_source(revision, settings, writer, out);
+            // The source has gone back, so its revisions do not tell which puts were copied.
+            (ListingSource, MirrorInput::StreamEnded(revision))
+                if revision < self.copied_revision =>
+            {
+                self.copied_revision = 0;
+                self.list_target(writer, out);
+            }
+            (ListingSource, MirrorInput::StreamEnded(source_revision)) => {
+                self.step = FindingOwnRevisions { source_revision };
+                out.call(MirrorCall::FindOwnRevisions(writer.ledger.doubtful_revisions()));
+            }
+            (
+                FindingOwnRevisions { source_revision },
+                MirrorInput::OwnRevisionsFound(revisions),
+            ) => {
+                self.apply_choices(&revisions, settings, writer, out)?;
+                self.check_source(source_revision, settings, writer, out);
             }
             (CheckingSource { queried_count }, MirrorInput::SourceChecked { lost_count, .. }) => {
                 settings.check_loss(lost_count, queried_count)?;
@@ -124,42 +142,50 @@ impl MirrorStartup {
     fn list_target(&mut self, writer: &mut TargetWriter, out: &mut MirrorOutbox) {
         writer.ledger.clear();
         self.is_source_empty = true;
-        self.differing_keys = PrintedKeys::default();
         self.step = MirrorStartupStep::ListingTarget;
         out.read(Some(MirrorStream::TargetKeys { with_values: true }));
     }
 
-    /// Prints the extra and the differing keys. Fails if the operator has not decided on them.
+    /// Prints the keys that are not the mirror's. Fails if the operator has not decided on them.
     fn apply_choices(
         &self,
+        own_revisions: &BTreeSet<u64>,
         settings: &MirrorSettings,
         writer: &mut TargetWriter,
         out: &mut MirrorOutbox,
     ) -> Result<(), CliError> {
-        let deletes = settings.choices.further == Some(ExtraKeysAction::Delete);
-        let mut extra_keys = PrintedKeys::default();
-        writer.ledger.remove_extra_keys(deletes, |key| extra_keys.add(key));
-        extra_keys.print("only in the target", out);
-        self.differing_keys.print("different in the target", out);
+        let [mut extra_keys, mut differing_keys, mut missing_keys, mut leased_keys] =
+            <[PrintedKeys; 4]>::default();
+        writer.ledger.apply_choices(settings.choices, own_revisions, |kind, key| match kind {
+            ExistingKeyKind::Extra => extra_keys.add(key),
+            ExistingKeyKind::Differing => differing_keys.add(key),
+            ExistingKeyKind::Missing => missing_keys.add(key),
+            ExistingKeyKind::ForeignLease => leased_keys.add(key),
+        });
+        out.name_keys("only in the target", &extra_keys);
+        out.name_keys("different in the target", &differing_keys);
+        out.name_keys("deleted in the target", &missing_keys);
+        out.name_keys("left alone until its lease in the target ends", &leased_keys);
 
+        let differing_count = differing_keys.count + missing_keys.count;
         let mut flags = Vec::new();
         if extra_keys.count > 0 && settings.choices.further.is_none() {
             flags.push("--further keep or delete");
         }
-        if self.differing_keys.count > 0 && settings.choices.differing.is_none() {
+        if differing_count > 0 && settings.choices.differing.is_none() {
             flags.push("--differing keep or overwrite");
         }
         if !flags.is_empty() {
             return Err(failed!(
-                "the target has {} further and {} differing keys, which a program may have written there; \
+                "the target has {} further and {differing_count} differing keys, which a program may have written there; \
                  no key was written; give {}",
                 extra_keys.count,
-                self.differing_keys.count,
                 flags.join(", and ")
             ));
         }
 
         // Without a checkpoint, nothing shows that the keys have come from this source.
+        let deletes = settings.choices.further == Some(ExtraKeysAction::Delete);
         let is_new = MirrorCheckpoint::previous(settings).is_none();
         if deletes && extra_keys.count > 0 && self.is_source_empty && is_new {
             return Err(settings.with_delete_advice(failed!(
@@ -199,22 +225,6 @@ impl MirrorStartup {
         } else {
             self.step = MirrorStartupStep::Claiming;
             out.call(MirrorCall::WriteCheckpoint(writer.checkpoint.claim()));
-        }
-    }
-}
-
-impl PrintedKeys {
-    fn add(&mut self, key: &[u8]) {
-        self.count += 1;
-        if self.count <= MAX_PRINTED_KEYS {
-            self.names.push(quote(key));
-        }
-    }
-
-    fn print(&self, kind: &str, out: &mut MirrorOutbox) {
-        self.names.iter().for_each(|name| out.note(format!("{kind}: {name}")));
-        if self.count > self.names.len() {
-            out.note(format!("{kind}: {} more keys", self.count - self.names.len()));
         }
     }
 }

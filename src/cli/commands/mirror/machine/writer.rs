@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
-use mokv_client::{AdaptiveLimit, Compare, DeleteRangeRequest, Error, KeyValue, PutRequest};
+use mokv_client::{AdaptiveLimit, Compare, DeleteRangeRequest, Error, PutRequest};
 
 use super::backlog::{MirrorBacklog, last_change_per_key};
 use super::change::{MirroredChange, digest_of};
 use super::checkpoint::{HeldCheckpoint, MirrorCheckpoint, checkpoint_in};
 use super::ledger::MirrorLedger;
-use super::messages::{MirrorCall, MirrorOutbox};
+use super::messages::{InspectedKey, MirrorCall, MirrorOutbox};
 use super::settings::MirrorSettings;
 use crate::cli::bulk::txn_limits::{MAX_BATCH_BYTES, exceeds_limits, has_chain_succeeded};
 use crate::cli::exit::{CliError, CliExitCode, failed};
@@ -211,7 +211,10 @@ impl TargetWriter {
 
             if !self.is_concurrent {
                 let revisions = batch.changes.iter().filter_map(MirroredChange::event_revision);
-                let revision = revisions.fold(self.checkpoint.current.source_revision, u64::max);
+                let queued = self.backlog.front().and_then(MirroredChange::event_revision);
+                let complete =
+                    revisions.filter(|revision| queued.is_none_or(|next| *revision < next));
+                let revision = complete.fold(self.checkpoint.current.source_revision, u64::max);
                 batch.checkpoint = Some(self.checkpoint.successor(revision, false));
             }
             let next = batch.checkpoint.as_ref().unwrap_or(&self.checkpoint.current);
@@ -320,14 +323,18 @@ impl TargetWriter {
         out.call(MirrorCall::Inspect { batch: id, keys, with_values: may_be_applied, leases });
     }
 
-    pub(super) fn on_inspected(&mut self, id: u64, pairs: &[KeyValue], ended_leases: &[i64]) {
+    pub(super) fn on_inspected(
+        &mut self,
+        id: u64,
+        keys: &BTreeMap<Bytes, InspectedKey>,
+        ended_leases: &[i64],
+    ) {
         self.ledger.record_ended_leases(ended_leases);
         let batch = &self.batches[&id];
-        let found = BTreeMap::from_iter(pairs.iter().map(|pair| (&pair.key, pair)));
 
         if batch.state == (MirrorBatchState::Inspecting { may_be_applied: true }) {
             let revisions = batch.writes().filter_map(|(change, write)| {
-                let pair = found.get(&change.key)?;
+                let InspectedKey::Present(pair) = keys.get(&change.key)? else { return None };
                 let digest = digest_of(&pair.value, pair.version);
                 (Some(digest) == change.digest() && pair.lease == write.lease)
                     .then(|| pair.revision())
@@ -336,9 +343,7 @@ impl TargetWriter {
                 return self.complete(id, revision);
             }
         } else {
-            for (change, _) in batch.writes() {
-                self.ledger.record_read(&change.key, found.get(&change.key).copied());
-            }
+            keys.iter().for_each(|(key, found)| self.ledger.record_read(key, found));
         }
         self.retry(id);
     }

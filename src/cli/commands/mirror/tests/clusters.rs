@@ -87,6 +87,11 @@ pub(super) struct ModelTarget {
     pub(super) deleted_keys: BTreeSet<Bytes>,
     /// The keys that have expired since their last put, with their leases.
     pub(super) expired_keys: BTreeMap<Bytes, i64>,
+    /// The revision of each key's last delete, and the lease that it had.
+    pub(super) deletes: BTreeMap<Bytes, (u64, i64)>,
+    /// The revisions that have put the checkpoint.
+    pub(super) checkpoint_revisions: BTreeSet<u64>,
+    pub(super) compacted: u64,
     pub(super) max_writes: usize,
     /// The maximum number of keys.
     pub(super) quota: usize,
@@ -100,7 +105,7 @@ impl ModelTarget {
     /// Makes the write of a moved program.
     pub(super) fn write_foreign(&mut self, write: ModelWrite, source_revision: u64) {
         self.revision += 1;
-        if let Some(event) = apply(&mut self.keys, write, self.revision) {
+        if let Some(event) = self.apply(write) {
             let key = Bytes::copy_from_slice(event.key());
             self.foreign_keys.entry(key.clone()).or_insert(source_revision);
             if event.is_delete() {
@@ -111,14 +116,47 @@ impl ModelTarget {
         }
     }
 
+    /// Ends the leases that are due. A moved program's claim to a key ends with its lease.
     pub(super) fn expire(&mut self, now_ms: u64) {
         if self.leases.extract_if(.., |_, end_ms| *end_ms <= now_ms).count() > 0 {
-            let expired = self.keys.extract_if(.., |_, pair| {
-                pair.lease != 0 && !self.leases.contains_key(&pair.lease)
-            });
-            self.expired_keys.extend(expired.map(|(key, pair)| (key, pair.lease)));
             self.revision += 1;
+            let expired = self
+                .keys
+                .values()
+                .filter(|pair| pair.lease != 0 && !self.leases.contains_key(&pair.lease));
+            for KeyValue { key, lease, .. } in Vec::from_iter(expired.cloned()) {
+                self.apply(ModelWrite::Delete(key.clone()));
+                self.foreign_keys.remove(&key);
+                self.expired_keys.insert(key, lease);
+            }
         }
+    }
+
+    /// Applies a write at the current revision, and records it in the history.
+    fn apply(&mut self, write: ModelWrite) -> Option<Event> {
+        match &write {
+            ModelWrite::Put(put) if put.key == CHECKPOINT_KEY => {
+                self.checkpoint_revisions.insert(self.revision);
+            }
+            ModelWrite::Delete(key) if let Some(pair) = self.keys.get(key) => {
+                self.deletes.insert(key.clone(), (self.revision, pair.lease));
+            }
+            _ => {}
+        }
+        apply(&mut self.keys, write, self.revision)
+    }
+
+    /// Returns the lease that a key had before its last delete, if the history has that.
+    pub(super) fn last_lease(&self, key: &[u8]) -> Option<i64> {
+        self.deletes
+            .get(key)
+            .filter(|(revision, _)| *revision > self.compacted)
+            .map(|(_, lease)| *lease)
+    }
+
+    /// Returns whether the history shows that `revision` has put the checkpoint.
+    pub(super) fn is_own(&self, revision: u64) -> bool {
+        revision >= self.compacted && self.checkpoint_revisions.contains(&revision)
     }
 
     /// Executes a transaction of the mirror.
@@ -139,7 +177,7 @@ impl ModelTarget {
             }
             self.foreign_keys.remove(key);
             self.expired_keys.remove(key);
-            apply(&mut self.keys, write, self.revision);
+            self.apply(write);
         }
         let header =
             ResponseHeader { revision: self.revision.cast_signed(), ..ResponseHeader::default() };

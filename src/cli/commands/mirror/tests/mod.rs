@@ -1,9 +1,12 @@
 //! Runs the mirror's state machine against a model of two clusters, under seeded writes and faults.
 //!
 //! The invariant is that exit code 0 implies an exact copy, and that the mirror never changes the
-//! key of a moved program. Each seed enables some of these faults: late and lost writes, restarts
-//! of the mirror, moved programs, a source that drops events, a target that loses data, long
-//! outages, and low limits. `MIRROR_SEEDS=N` runs more seeds.
+//! key of a moved program. A key that differs at a start is excused only if the operator keeps it,
+//! and one whose lease has ended only if the history is compacted and the mirror names it.
+//!
+//! Each seed enables some of these faults: late and lost writes, restarts of the mirror, moved
+//! programs, a source that drops events, a target that loses data, long outages, and low limits.
+//! `MIRROR_SEEDS=N` runs more seeds.
 
 mod clusters;
 mod world;
@@ -16,6 +19,7 @@ use mokv_client::{KeyValue, PutRequest};
 
 use super::machine::messages::MirrorInput;
 use super::machine::settings::{DifferingKeysAction, ExistingKeyArgs, ExtraKeysAction};
+use crate::cli::quoting::quote;
 use clusters::{CHECKPOINT_KEY, ModelKeys, ModelSource, ModelTarget, ModelWrite};
 use world::{Faults, MAX_LATE_MS, Mechanism, MirrorRun, TTL_MS, World};
 
@@ -167,7 +171,7 @@ impl Scenario {
         let World { now_ms, prng, source, target, .. } = &mut self.world;
         let number = prng.below(SERVICES);
         let key = Bytes::from(format!("service/{number}."));
-        let write = match prng.below(4) {
+        let write = match prng.below(5) {
             // The first copy cannot tell these two from the keys of an earlier mirror.
             0 if run.has_caught_up => {
                 ModelWrite::Delete(format!("setting/{}", number % SETTINGS).into())
@@ -182,6 +186,10 @@ impl Scenario {
                 let lease = self.lease_count.max(1);
                 target.leases.insert(lease, *now_ms + prng.below(2 * TTL_MS));
                 ModelWrite::Put(PutRequest::new(key, "moved").lease(lease))
+            }
+            // An increment keeps the lease.
+            3 if let Some(pair) = target.keys.get(&key) => {
+                ModelWrite::Put(PutRequest::new(key, "moved").lease(pair.lease))
             }
             _ => ModelWrite::Put(PutRequest::new(key, "moved")),
         };
@@ -214,29 +222,30 @@ impl Scenario {
             }
             5..8 if is_calm => self.world.target_down_until_ms = *now_ms + TTL_MS / 6,
             8 => self.world.source_down_until_ms = *now_ms + prng.below(TTL_MS + 500),
-            9..12 if self.has_restarts => *run = self.start(),
+            9..12 if self.has_restarts => *run = self.start(false),
             12..30 => self.backup = Some(target.clone()),
             30..34 if self.loses_data => self.lose_data(),
             34..60 if self.has_moved_programs => self.write_target(run),
+            60 => target.compacted = target.revision,
             _ => {}
         }
     }
 
-    /// Starts a mirror with the flags that the guide advises.
-    fn start(&mut self) -> MirrorRun {
-        // A new mirror copies every key that the target lacks, and knows of no earlier conflict.
-        let World { source, target, .. } = &mut self.world;
+    /// Starts a mirror with the flags that the guide advises. After programs have moved, the
+    /// operator may first try without `--differing`, and so learn whether it `is_required`.
+    fn start(&mut self, is_required: bool) -> MirrorRun {
+        // A new mirror knows of no earlier conflict.
+        let World { source, target, prng, .. } = &mut self.world;
         for target in self.backup.iter_mut().chain([target]) {
-            target.deleted_keys.clear();
-            target.foreign_keys.retain(|key, _| target.keys.contains_key(key));
             target.foreign_keys.values_mut().for_each(|revision| *revision = source.revision);
         }
 
         let (further, differing) = match self.has_moved_programs {
-            true => (ExtraKeysAction::Keep, DifferingKeysAction::Keep),
-            false => (ExtraKeysAction::Delete, DifferingKeysAction::Overwrite),
+            true if !is_required && prng.below(2) == 0 => (ExtraKeysAction::Keep, None),
+            true => (ExtraKeysAction::Keep, Some(DifferingKeysAction::Keep)),
+            false => (ExtraKeysAction::Delete, Some(DifferingKeysAction::Overwrite)),
         };
-        self.world.start(ExistingKeyArgs { further: Some(further), differing: Some(differing) })
+        self.world.start(ExistingKeyArgs { further: Some(further), differing })
     }
 
     /// Runs mirrors until one has been stopped and has ended. Returns the violated invariant.
@@ -248,7 +257,7 @@ impl Scenario {
         }
         (0..200).for_each(|_| self.write_source());
 
-        let mut run = self.start();
+        let mut run = self.start(false);
         loop {
             self.world.now_ms += STEP_MS;
             let now_ms = self.world.now_ms;
@@ -278,12 +287,13 @@ impl Scenario {
                 }
                 Some(Err(error)) => {
                     // The late claim of a mirror that has died can defeat that of the next one.
-                    let is_expected = self.has_lost_data && error.contains("has lost data")
+                    let is_expected = self.has_moved_programs && error.contains("give --differing")
+                        || self.has_lost_data && error.contains("has lost data")
                         || (self.has_restarts || self.has_lost_data)
                             && error.contains("taken over");
                     is_expected.ok_or_else(|| format!("the mirror has failed: {error}"))?;
                     self.world.output += &(error + "\n");
-                    run = self.start();
+                    run = self.start(true);
                 }
             }
         }
@@ -335,8 +345,11 @@ impl Scenario {
             // No mirror can prevent an expiry after its last renewal.
             let has_just_expired =
                 expired_keys.get(key).is_some_and(|lease| run.renewed.contains(lease));
+            let is_named = self.world.target.last_lease(key).is_none()
+                && self.world.output.contains(&format!("or expired in the target: {}", quote(key)));
             if key != CHECKPOINT_KEY
                 && !has_just_expired
+                && !is_named
                 && keys.get(key).map(content) != original.map(content)
             {
                 return Err(format!("inexact copy: {:?} instead of {original:?}", keys.get(key)));
@@ -385,6 +398,8 @@ fn exit_code_0_means_an_exact_copy_and_moved_programs_keep_their_keys() {
         "leaving out the puts",
         "it stays as another client has left it",
         "different in the target",
+        "deleted in the target",
+        "left alone until its lease",
     ] {
         assert!(output.contains(situation), "no seed has reached: {situation}");
     }

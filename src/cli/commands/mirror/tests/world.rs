@@ -10,7 +10,7 @@ use mokv_client::{Error, KeyValue, TxnRequest};
 
 use super::super::machine::MirrorMachine;
 use super::super::machine::messages::{
-    ClusterPosition, MirrorAction, MirrorCall, MirrorInput, MirrorStream,
+    ClusterPosition, InspectedKey, MirrorAction, MirrorCall, MirrorInput, MirrorStream,
 };
 use super::super::machine::settings::{
     DifferingKeysAction, ExistingKeyArgs, MirrorPrefixes, MirrorSettings,
@@ -22,6 +22,8 @@ use crate::cli::exit::CliError;
 pub(super) const TTL_MS: u64 = 3_000;
 /// The longest time for which a hung member holds back a write.
 pub(super) const MAX_LATE_MS: u64 = 2_000;
+/// The lowest id that a lease of the mirror can have.
+const MIN_OWN_LEASE: i64 = 1 << 61;
 const MAX_DELAY_MS: u64 = 40;
 const PAGE_KEYS: usize = 40;
 const SOURCE_ID: u64 = 7;
@@ -66,11 +68,15 @@ pub(super) struct MirrorRun {
     history_end: u64,
     /// The target's keys as the startup has listed them.
     scanned: ModelKeys,
+    /// The revision at which the startup has listed the source.
+    scanned_source_revision: u64,
+    /// The source's revision in the previous checkpoint.
+    copied_revision: u64,
     /// The source's revision at the operator's signal.
     pub(super) stopped_at: Option<u64>,
     /// The revision up to which the mirror has read the source.
     pub(super) read_revision: u64,
-    /// The leases that were renewed since the last list of the source began.
+    /// The leases that were renewed or looked up since the last list of the source began.
     pub(super) renewed: BTreeSet<i64>,
     pub(super) has_caught_up: bool,
     pub(super) exit: Option<Result<(), CliError>>,
@@ -101,7 +107,12 @@ impl World {
             timeout: Duration::from_secs(5),
             delete_command: String::new(),
         };
+        let copied_revision = settings.previous.as_ref().map_or(0, |pair| {
+            let checkpoint: serde_json::Value = serde_json::from_slice(&pair.value).unwrap();
+            checkpoint["source_revision"].as_u64().unwrap()
+        });
         MirrorRun {
+            copied_revision,
             machine: MirrorMachine::new(settings),
             choices,
             messages: BTreeMap::new(),
@@ -109,6 +120,7 @@ impl World {
             pages: VecDeque::new(),
             history_end: 0,
             scanned: ModelKeys::new(),
+            scanned_source_revision: 0,
             stopped_at: None,
             read_revision: 0,
             renewed: BTreeSet::new(),
@@ -213,11 +225,13 @@ impl World {
             MirrorCall::Write { batch, request } => {
                 MirrorInput::Written { batch, result: self.target.txn(request) }
             }
-            MirrorCall::Inspect { batch, keys, with_values, mut leases } => {
-                let pairs = keys.iter().filter_map(|key| self.target.keys.get(key));
-                let pairs = pairs.map(|pair| as_read(pair, with_values)).collect();
-                leases.retain(|id| !self.target.leases.contains_key(id));
-                MirrorInput::Inspected { batch, pairs, ended_leases: leases }
+            MirrorCall::Inspect { batch, keys, with_values, leases } => {
+                self.inspect(batch, keys, with_values, leases)
+            }
+            MirrorCall::FindOwnRevisions(mut revisions) => {
+                self.apply_choices(run);
+                revisions.retain(|revision| self.target.is_own(*revision));
+                MirrorInput::OwnRevisionsFound(revisions)
             }
             MirrorCall::Grant(leases) => {
                 self.target
@@ -227,20 +241,40 @@ impl World {
             }
             MirrorCall::Renew(ids) => {
                 for id in &ids {
-                    assert!(*id >= 1 << 61, "the mirror renews another client's lease");
+                    assert!(*id >= MIN_OWN_LEASE, "the mirror renews another client's lease");
                     if let Some(end_ms) = self.target.leases.get_mut(id) {
                         *end_ms = self.now_ms + TTL_MS;
-                        run.renewed.insert(*id);
                     }
                 }
-                self.look_up(ids)
+                self.look_up(run, ids)
             }
-            MirrorCall::LookUpLeases(ids) => self.look_up(ids),
+            MirrorCall::LookUpLeases(ids) => self.look_up(run, ids),
         };
         self.send(run, Message::Response(input));
     }
 
-    fn look_up(&self, ids: Vec<i64>) -> MirrorInput {
+    fn inspect(
+        &self,
+        batch: u64,
+        keys: Vec<Bytes>,
+        with_values: bool,
+        mut leases: Vec<i64>,
+    ) -> MirrorInput {
+        let target = &self.target;
+        let missing = keys.iter().filter(|key| !target.keys.contains_key(*key));
+        leases.extend(missing.filter_map(|key| target.last_lease(key)));
+        leases.retain(|id| *id != 0 && !target.leases.contains_key(id));
+
+        let keys = keys.into_iter().map(|key| {
+            let pair = target.keys.get(&key).map(|pair| as_read(pair, with_values));
+            let found = InspectedKey::new(pair, target.last_lease(&key), &leases);
+            (key, found)
+        });
+        MirrorInput::Inspected { batch, keys: keys.collect(), ended_leases: leases }
+    }
+
+    fn look_up(&self, run: &mut MirrorRun, ids: Vec<i64>) -> MirrorInput {
+        run.renewed.extend(ids.iter().filter(|id| self.target.leases.contains_key(id)));
         let ttl_of = |id| (id, self.target.leases.contains_key(&id).then_some(TTL_MS));
         MirrorInput::LeasesChecked(ids.into_iter().map(ttl_of).collect())
     }
@@ -270,7 +304,7 @@ impl World {
                 (self.target.keys.clone(), self.target.revision, false)
             }
             Some(MirrorStream::SourceKeys { revision: 0 }) => {
-                self.apply_choices(run);
+                run.scanned_source_revision = self.source.revision;
                 (self.source.keys.clone(), self.source.revision, true)
             }
             Some(MirrorStream::SourceKeys { revision }) => {
@@ -295,23 +329,43 @@ impl World {
         run.pages.push_back(MirrorInput::StreamEnded(revision));
     }
 
-    /// Records what the startup's rules and the operator's flags mean for the keys without a lease.
-    /// Only the keys that a run keeps are excused from its comparison.
+    /// Records what the startup's rules and the operator's flags mean for each key. A key that
+    /// differs is excused from a run's comparison only if the operator keeps it.
     fn apply_choices(&mut self, run: &MirrorRun) {
         let keeps = run.choices.differing == Some(DifferingKeysAction::Keep);
-        let ModelTarget { keys, foreign_keys, foreign_puts, .. } = &mut self.target;
+        let overwrites = run.choices.differing == Some(DifferingKeysAction::Overwrite);
+        let revision = run.scanned_source_revision;
+        let originals = self.source.keys_at(revision);
+        let target = &mut self.target;
+
         for (key, scanned) in run.scanned.iter().filter(|(key, _)| *key != CHECKPOINT_KEY) {
-            let content = |pair: &KeyValue| (pair.value.clone(), pair.version, pair.lease);
-            let is_equal = self.source.keys.get(key).map(content) == Some(content(scanned));
-            if scanned.lease == 0 && keeps && !is_equal
-                || foreign_keys.contains_key(key) && scanned.lease != 0
-            {
-                foreign_keys.insert(key.clone(), self.source.revision);
-            } else if keys.get(key) == Some(scanned) {
-                foreign_keys.remove(key);
-                foreign_puts.remove(key);
+            let is_equal = originals.get(key).is_some_and(|original| {
+                let has_similar_lease = (original.lease == 0) == (scanned.lease == 0);
+                (&original.value, original.version) == (&scanned.value, scanned.version)
+                    && (has_similar_lease || scanned.lease >= MIN_OWN_LEASE)
+            });
+            let has_foreign_lease = (1..MIN_OWN_LEASE).contains(&scanned.lease);
+            let is_own = scanned.lease >= MIN_OWN_LEASE && target.is_own(scanned.revision());
+
+            if !target.keys.contains_key(key) {
+                // It has expired meanwhile.
+            } else if has_foreign_lease || !is_equal && !is_own && !overwrites {
+                let is_excused = keeps || is_equal || !originals.contains_key(key);
+                target.foreign_keys.insert(key.clone(), if is_excused { revision } else { 0 });
+            } else if target.keys.get(key) == Some(scanned) {
+                target.foreign_keys.remove(key);
+                target.foreign_puts.remove(key);
             }
         }
+
+        // A delete stays in force only for a put that an earlier run has recorded as copied.
+        let was_copied = |key: &Bytes| {
+            originals
+                .get(key)
+                .is_some_and(|pair| pair.lease == 0 && pair.revision() <= run.copied_revision)
+        };
+        target.deleted_keys.retain(was_copied);
+        target.foreign_keys.retain(|key, _| target.keys.contains_key(key) || was_copied(key));
     }
 
     fn read_stream(&mut self, run: &mut MirrorRun) -> Option<MirrorInput> {
