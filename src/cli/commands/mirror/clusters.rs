@@ -193,7 +193,10 @@ impl MirrorCluster {
         with_values: bool,
         mut leases: Vec<i64>,
     ) -> Result<MirrorInput, CliError> {
-        let read = async |key: Bytes| Ok((key.clone(), self.get(&key, with_values).await?));
+        let read = async |key: Bytes| {
+            let pair = self.get(&key, with_values).await;
+            pair.map(|pair| (key, pair))
+        };
         let pairs = self.calls.call_each(keys, read).await?;
 
         let missing = pairs.iter().filter(|(_, pair)| pair.is_none()).map(|(key, _)| &**key);
