@@ -430,3 +430,23 @@ fn without_exact_ownership_a_moved_program_loses_a_key() {
 fn without_the_final_comparison_a_dropped_event_spoils_the_copy() {
     assert_needed(Mechanism::FinalComparison, "inexact copy");
 }
+
+#[test]
+fn without_the_proof_of_its_revisions_a_restart_reverts_an_increment() {
+    assert_needed(Mechanism::OwnRevisions, "of a moved program");
+}
+
+#[test]
+fn without_the_last_lease_an_expired_key_stays_missing() {
+    assert_needed(Mechanism::LastLeases, "inexact copy: None");
+}
+
+#[test]
+fn without_the_copied_revision_a_restart_brings_a_deleted_key_back() {
+    assert_needed(Mechanism::CopiedRevision, "of a moved program");
+}
+
+#[test]
+fn without_the_choice_of_the_operator_a_differing_key_spoils_the_copy() {
+    assert_needed(Mechanism::OperatorChoice, "was left out");
+}

@@ -39,6 +39,14 @@ pub(super) enum Mechanism {
     Ownership,
     /// The mirror exits with 0 where it would begin the final comparison.
     FinalComparison,
+    /// Every revision seems to have put the checkpoint.
+    OwnRevisions,
+    /// The history shows no lease for a missing key.
+    LastLeases,
+    /// A restart reads 0 as the source's revision in the checkpoint.
+    CopiedRevision,
+    /// A start without `--differing` keeps the keys that differ.
+    OperatorChoice,
 }
 
 /// The faults of one seed. Rates are in thousandths.
@@ -98,7 +106,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn start(&mut self, choices: ExistingKeyArgs) -> MirrorRun {
-        let settings = MirrorSettings {
+        let mut settings = MirrorSettings {
             prefixes: MirrorPrefixes { source: String::new(), target: String::new() },
             source_id: SOURCE_ID,
             choices,
@@ -111,6 +119,18 @@ impl World {
             let checkpoint: serde_json::Value = serde_json::from_slice(&pair.value).unwrap();
             checkpoint["source_revision"].as_u64().unwrap()
         });
+        match (self.faults.removed, &mut settings.previous) {
+            (Some(Mechanism::CopiedRevision), Some(pair)) => {
+                let text = str::from_utf8(&pair.value).unwrap();
+                pair.value =
+                    text.replace(&format!("revision\":{copied_revision}"), "revision\":0").into();
+            }
+            (Some(Mechanism::OperatorChoice), _) => {
+                settings.choices.differing.get_or_insert(DifferingKeysAction::Keep);
+            }
+            _ => {}
+        }
+
         MirrorRun {
             copied_revision,
             machine: MirrorMachine::new(settings),
@@ -230,7 +250,9 @@ impl World {
             }
             MirrorCall::FindOwnRevisions(mut revisions) => {
                 self.apply_choices(run);
-                revisions.retain(|revision| self.target.is_own(*revision));
+                if self.faults.removed != Some(Mechanism::OwnRevisions) {
+                    revisions.retain(|revision| self.target.is_own(*revision));
+                }
                 MirrorInput::OwnRevisionsFound(revisions)
             }
             MirrorCall::Grant(leases) => {
@@ -267,7 +289,11 @@ impl World {
 
         let keys = keys.into_iter().map(|key| {
             let pair = target.keys.get(&key).map(|pair| as_read(pair, with_values));
-            let found = InspectedKey::new(pair, target.last_lease(&key), &leases);
+            let last_lease = match self.faults.removed {
+                Some(Mechanism::LastLeases) => Some(0),
+                _ => target.last_lease(&key),
+            };
+            let found = InspectedKey::new(pair, last_lease, &leases);
             (key, found)
         });
         MirrorInput::Inspected { batch, keys: keys.collect(), ended_leases: leases }
