@@ -18,6 +18,8 @@
 
 use std::collections::BTreeSet;
 
+use mokv_client::KeyValue;
+
 use super::change::MirroredChange;
 use super::checkpoint::{MirrorCheckpoint, checkpoint_in};
 use super::ledger::ExistingKeyKind;
@@ -88,13 +90,7 @@ impl MirrorStartup {
                 out.read(Some(MirrorStream::SourceKeys { revision: 0 }));
             }
             (ListingSource, MirrorInput::Page { pairs, .. }) => {
-                for pair in pairs {
-                    let was_copied = pair.lease == 0 && pair.revision() <= self.copied_revision;
-                    if let Some(put) = MirroredChange::of_pair(pair, 0, &settings.prefixes) {
-                        self.is_source_empty = false;
-                        writer.ledger.compare_adopted(&put, was_copied);
-                    }
-                }
+                pairs.into_iter().for_each(|pair| self.compare(pair, settings, writer));
             }
             // The source has gone back, so its revisions do not tell which puts were copied.
             (ListingSource, MirrorInput::StreamEnded(revision))
@@ -144,6 +140,14 @@ impl MirrorStartup {
         self.is_source_empty = true;
         self.step = MirrorStartupStep::ListingTarget;
         out.read(Some(MirrorStream::TargetKeys { with_values: true }));
+    }
+
+    fn compare(&mut self, pair: KeyValue, settings: &MirrorSettings, writer: &mut TargetWriter) {
+        let was_copied = pair.lease == 0 && pair.revision() <= self.copied_revision;
+        if let Some(put) = MirroredChange::of_pair(pair, 0, &settings.prefixes) {
+            self.is_source_empty = false;
+            writer.ledger.compare_adopted(&put, was_copied);
+        }
     }
 
     /// Prints the keys that are not the mirror's. Fails if the operator has not decided on them.
