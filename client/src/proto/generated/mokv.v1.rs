@@ -2269,7 +2269,8 @@ pub mod compare {
         Value(::prost::bytes::Bytes),
         #[prost(int64, tag = "8")]
         Lease(i64),
-        /// Compares the value as a number, which `AddRequest` defines. Any other value fails the transaction.
+        /// Compares the value as a number, which `AddRequest` defines. Any other value fails the transaction, unless an
+        /// earlier compare is false.
         #[prost(sint64, tag = "100")]
         Number(i64),
     }
