@@ -22,7 +22,7 @@ use crate::cli::exit::{CliError, CliExitCode, warning};
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two warnings about the outage of one cluster.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// How many times a call is still repeated once the mirror is stopping. A leader election causes
+/// The maximum number of retries of a call once the mirror is stopping. A leader election causes
 /// one failure, which should not fail the mirror.
 const MAX_RETRIES_WHILE_STOPPING: u32 = 2;
 /// If the watch delivers no event for this long, the mirror takes the revision of its last progress

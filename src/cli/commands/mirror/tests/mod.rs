@@ -25,7 +25,7 @@ use world::{Faults, MAX_LATE_MS, Mechanism, MirrorRun, TTL_MS, World};
 
 const SEEDS: u64 = 80;
 const STEP_MS: u64 = 10;
-/// How long a seed generates faults. The operator then stops the mirror.
+/// The time for which a seed generates faults. The operator then stops the mirror.
 const BUSY_MS: u64 = 10_000;
 /// The number of keys that the source puts, with and without leases, and deletes.
 const SERVICES: u64 = 100;
