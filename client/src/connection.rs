@@ -31,6 +31,11 @@ use crate::proto::v1::admin_client::AdminClient;
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 << 10;
 
+/// The flow-control window of a connection, which is the largest that HTTP/2 allows. Data that the
+/// application has not read counts against this window and against that of its stream, which bounds
+/// the memory. With a small connection window, a few unread watches would block all other requests.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+
 /// Checks the certificates of servers.
 pub(crate) type SharedCertVerifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
 
@@ -214,6 +219,7 @@ fn endpoint(
         // Members recognize this user agent, and do not resume this client's watches below the
         // compacted revision, where it could not detect a rollback (`watch/rollback.rs`).
         .user_agent(concat!("mokv/", env!("CARGO_PKG_VERSION")))?
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true))
