@@ -27,7 +27,7 @@ from sandbox import Late, until
 
 VERSION = f"v{os.environ['KUBERNETES_VERSION']}"
 REPOSITORY = "mokv.test"
-ETCD_TAG = "0.12.0"
+ETCD_TAG = "0.13.0"
 API_PORT = 6443
 CALL_LIMIT_S = 5
 WRITE_PERIOD_S = 0.1
