@@ -20,7 +20,7 @@ use crate::world::{ClientSession, SessionPhase, SimWorld};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::proto::etcdserverpb::{self as pb, PutRequest, TxnRequest};
-use mokv::proto::mokv::v1::{LeaseTtl, LeaseTtlsRequest, LeaseTtlsResponse};
+use mokv::proto::mokv::v1::{LeaseTtl, LeaseTtlsRequest, LeaseTtlsResponse, RenewRequest};
 use mokv::service::{Error, Request};
 use mokv::store::{StoreError, has_extensions};
 use mokv::types::{Lease, LeaseKind, Revision};
@@ -136,6 +136,10 @@ impl KeyTtlSession {
             (12..16, _) => {
                 Request::DeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
             }
+            (16..20, _) if let Some(key) = self.draw_key_of_shared_lease(model) => {
+                // The caller may have permission for this key, but not for the others.
+                Request::ExtendedTxn(txn_of([Operation::RequestRenew(RenewRequest { key })]))
+            }
             _ => return self.send_txn(generator.extended_txn(), world),
         };
         self.open(request, KeyTtlCall::Unchecked, world);
@@ -151,6 +155,15 @@ impl KeyTtlSession {
         let position = self.prng.below(candidates.len().max(1) as u64) as usize;
         let (lease, key) = *candidates.get(position)?;
         Some((lease, key.clone()))
+    }
+
+    /// Draws a key of transactions whose lease also has other keys.
+    fn draw_key_of_shared_lease(&mut self, model: &StoreModel) -> Option<Bytes> {
+        let keys = model.keys_in_range(b"t", b"u", model.revision());
+        let is_shared = |id| id != 0 && keys.iter().filter(|kv| kv.lease == id).count() > 1;
+        let candidates = Vec::from_iter(keys.iter().filter(|kv| is_shared(kv.lease)));
+        let position = self.prng.below(candidates.len().max(1) as u64) as usize;
+        Some(candidates.get(position)?.key.clone())
     }
 
     /// Sends a transaction. Some have no marker, because a caller needs permission to read that,
