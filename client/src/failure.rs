@@ -86,7 +86,7 @@ pub enum Error {
     /// the cluster again once half of those keys are back. A newly created mirror or cache accepts
     /// the cluster's keys as they are.
     #[error(
-        "DATA_LOSS: the cluster has gone back: it is at revision {revision}, and lacks {missing_keys} of the \
+        "DATA_LOSS: the cluster was rolled back: it is at revision {revision}, and lacks {missing_keys} of the \
          {known_keys} keys that it had at revision {known_revision}"
     )]
     #[non_exhaustive]

@@ -25,10 +25,10 @@ use crate::server::backup as files;
 // The arguments that name the backup or the archive to read.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupInputArgs {
-    /// A backup or etcd 3.4 to 3.7 snapshot, optionally gzipped; - for stdin; or an
-    /// archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
+    /// A backup or an etcd 3.4 to 3.7 snapshot, optionally gzipped (- for stdin), or an archive:
+    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     pub(super) file: PathBuf,
-    /// Accept an etcd file without a valid SHA-256, such as a stopped member's snap/db
+    /// Accept an etcd file without a valid SHA-256 checksum, such as a stopped member's snap/db
     #[arg(long)]
     pub(super) skip_hash_check: bool,
 }
@@ -36,13 +36,16 @@ pub(crate) struct BackupInputArgs {
 // The flags that select a restore point in an archive.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestorePointArgs {
-    /// The revision or time in an archive: 1234, '20m ago', '2026-12-27 14:05' [default: the latest]
+    /// The revision or time to read from an archive: 1234, '20m ago', '2026-12-27 14:05'
+    /// [default: the latest]
     #[arg(long = "at", value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
     moment: Option<RestorePoint>,
-    /// The timeline of the archive [default: the newest, or that of the time]
+    /// The archive timeline to read [default: the newest, or the one that covers the specified
+    /// time]
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
-    /// Replay across seams of the archive that no base backup confirms
+    /// Replay across seams (points where the archiver reconnected to etcd) even if no base backup
+    /// confirms them
     #[arg(long)]
     cross_seams: bool,
 }

@@ -36,19 +36,19 @@ pub enum CliExitCode {
 /// The exit codes, for the end of `--help` and for docs/reference/errors.md.
 pub(crate) const HELP: &str = "\
 Exit codes:
-  0  done
-  1  failed; stderr says why and what to do
+  0  success
+  1  failure; stderr explains the cause and the remedy
   2  the command line, the environment or the config file is invalid
-  3  the key has no value, or there is no such member, lease or quota
-  4  unavailable, or the outcome of a write is unknown; stderr says which
-  5  the cluster needs a user, or the name or the password is wrong
-  6  the user lacks the permission
- 73  the lock was not free within --wait
- 74  a server's disk failed, its files are gone, or it became corrupt while running and cannot rebuild
- 75  the lock of `mokv lock` or `mokv elect` is or may be lost
- 78  another server runs with a copy of this one's data directory
+  3  the key, member, lease or quota does not exist
+  4  the cluster is unavailable, or the outcome of a write is unknown; stderr says which
+  5  authentication is required, or the user name or password is wrong
+  6  permission denied
+ 73  the lock was not acquired within --wait
+ 74  a server's disk failed, its files are missing, or its data became corrupt while running and cannot be rebuilt
+ 75  the lock of `mokv lock` or `mokv elect` was lost, or may have been
+ 78  another server is running with a copy of this server's data directory
 126  `mokv lock`, `elect`, `watch`, `pull` or `dev` cannot start its command
-127  that command does not exist";
+127  that command was not found";
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]

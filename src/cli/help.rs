@@ -9,12 +9,12 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use super::exit;
 
 const CLUSTER_HINT: &str = "\
-Commands call 127.0.0.1:8400. Name another cluster with --endpoints HOST:PORT or MOKV_ENDPOINTS,
-and add --cacert for TLS and --user for access control.";
+Commands connect to 127.0.0.1:8400 by default. For another cluster, pass --endpoints HOST:PORT
+or set MOKV_ENDPOINTS. Add --cacert for TLS and --user for authentication.";
 
 const MORE_HELP_HINT: &str = "\
-`mokv COMMAND --help` explains a command. Without a command, mokv starts a server:
-`mokv --help` has its options, and the exit codes.";
+Run `mokv COMMAND --help` for help on a command. Without a command, mokv starts a server;
+run `mokv --help` for the server options and the exit codes.";
 
 /// The headings of the help, each with its commands.
 const GROUPS: [(&str, &str); 8] = [

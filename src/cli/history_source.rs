@@ -33,13 +33,14 @@ use crate::server::memory_limit_bytes;
 // cluster.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistorySourceArgs {
-    /// Read this archive, backup or snapshot of etcd instead of the cluster's history
+    /// Read from this archive, backup or etcd snapshot instead of the cluster's history
     #[arg(long, value_name = "URL|FILE")]
     pub(super) from: Option<PathBuf>,
-    /// The timeline of the archive [default: the newest, or that of a given time]
+    /// The archive timeline to read [default: the newest, or the one that covers the specified
+    /// time]
     #[arg(long, value_name = "N", requires = "from")]
     pub(super) timeline: Option<u32>,
-    /// Accept a file of etcd without a valid SHA-256
+    /// Accept an etcd file without a valid SHA-256 checksum
     #[arg(long, requires = "from")]
     pub(super) skip_hash_check: bool,
 }
@@ -49,7 +50,8 @@ pub(super) struct HistorySourceArgs {
 pub(super) struct PointInTimeSourceArgs {
     #[command(flatten)]
     pub(super) source: HistorySourceArgs,
-    /// Replay across seams of the archive that no base backup confirms
+    /// Replay across seams (points where the archiver reconnected to etcd) even if no base backup
+    /// confirms them
     #[arg(long, requires = "from")]
     pub(super) cross_seams: bool,
 }

@@ -108,9 +108,9 @@ const ABOUT: &str = "A replicated in-memory key-value store";
 const LONG_ABOUT: &str = "\
 A replicated in-memory key-value store.
 
-Without a command, mokv starts a server with the options below, like `mokv serve`. \
-To see a cluster at work on this machine, run `mokv dev`, and then, in another terminal, \
-`mokv set greeting hello` and `mokv get greeting`.";
+Without a command, mokv starts a server with the options below, like `mokv serve`. To try a \
+cluster on this machine, run `mokv dev`, and then run `mokv set greeting hello` and `mokv get \
+greeting` in another terminal.";
 
 /// The arguments of the program.
 #[derive(Debug, Parser)]
@@ -127,78 +127,78 @@ struct CliArgs {
 enum CliCommand {
     /// Start a server
     Serve(config::ServeArgs),
-    /// Start a server with etcd's flags, as when named `etcd`
+    /// Start a server with etcd's flags, as when invoked as `etcd`
     #[command(disable_help_flag = true)]
     Etcd {
-        /// The flags; `mokv etcd --help` and docs/reference/etcd-flags.md list them
+        /// The etcd flags; see `mokv etcd --help` or docs/reference/etcd-flags.md
         #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
         flags: Vec<OsString>,
     },
-    /// Run a local cluster until Ctrl-C, or a throw-away one for a command
+    /// Run a local cluster until Ctrl-C, or a temporary one for a command
     Dev(dev::DevArgs),
     /// Check whether a server can start on this machine
     Doctor(doctor::DoctorArgs),
-    /// Print the settings that a server would have, and their sources
+    /// Print a server's effective settings and their sources
     Config(config::ConfigArgs),
-    /// Print a seccomp profile for containers that allows io_uring
+    /// Print a container seccomp profile that allows io_uring
     SeccompProfile(seccomp::SeccompArgs),
     /// Print the value of a key
     Get(kv::GetArgs),
     /// Set the value of a key
     #[command(visible_alias = "put")]
     Set(kv::SetArgs),
-    /// Remove keys and their values
+    /// Delete keys
     #[command(visible_alias = "del")]
     Delete(kv::DeleteArgs),
-    /// Print keys and their values
+    /// List keys and their values
     #[command(visible_alias = "ls")]
     List(list::ListArgs),
-    /// Change a value in an editor
+    /// Edit a value in a text editor
     Edit(edit::EditArgs),
-    /// Add to a counter atomically
+    /// Increment a counter atomically
     Incr(incr::IncrArgs),
-    /// Print the seconds until a key expires
+    /// Print the number of seconds until a key expires
     Ttl(lease::KeyTtlArgs),
-    /// Compare keys, and atomically write, read or remove others
+    /// Run a transaction that compares, reads and writes keys atomically
     Txn(txn::TxnArgs),
-    /// Print the changes of keys, or run a command for each
+    /// Watch keys, and print each change or run a command for it
     Watch(watch::WatchArgs),
-    /// Print the versions of a key
+    /// Print the version history of a key
     History(history::HistoryArgs),
-    /// Write the files of a directory to keys, in one transaction
+    /// Write the files in a directory to keys, in one transaction
     Push(files::push::PushArgs),
-    /// Write keys as files, and reload a program when they change
+    /// Write keys to files, and reload an application when they change
     Pull(files::pull::PullArgs),
-    /// Manage leases, which remove their keys when they expire
+    /// Manage leases, which delete their keys when they expire
     #[command(subcommand)]
     Lease(lease::LeaseSubcommand),
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
-    /// Become the leader of an election, or observe it
+    /// Campaign in a leader election, or observe it
     Elect(lock::ElectArgs),
     /// Stop the command of a `mokv lock` that was killed
     #[command(hide = true)]
     Guard,
-    /// Write keys and values as JSON Lines
+    /// Export keys and values as JSON Lines
     Export(export::ExportArgs),
-    /// Set the keys and values of an export
+    /// Import keys and values from an export
     Import(export::ImportArgs),
-    /// Copy a prefix from etcd or another cluster, and follow it
+    /// Continuously copy a prefix from etcd or another cluster
     Mirror(mirror::MirrorArgs),
-    /// Put keys back to what they were before a mistake
+    /// Revert keys to their state before a mistake
     Undo(undo::UndoArgs),
-    /// Save the store to a file, or restore it in a new cluster
+    /// Back up the store to a file, or restore it into a new cluster
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Keep a continuous archive for point-in-time recovery
+    /// Maintain a continuous archive for point-in-time recovery
     #[command(subcommand)]
     Archive(commands::archive::ArchiveCommand),
     /// Migrate an etcd cluster in place: freeze it, then replace its image or binary
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
-    /// Make a new cluster of a survivor, after the loss of a majority
+    /// Create a new cluster from a surviving member after losing quorum
     Recover(recover::RecoverArgs),
-    /// Unfence a member that a forced recovery has stopped
+    /// Unfence a member that was stopped by a forced recovery
     Resume(resume::ResumeArgs),
     /// Create and renew certificates
     #[command(subcommand)]
@@ -209,46 +209,46 @@ enum CliCommand {
     /// Manage roles and their permissions
     #[command(subcommand)]
     Role(access::RoleCommand),
-    /// Turn access control on or off, or apply a file of users and roles
+    /// Enable or disable authentication, or apply a file of users and roles
     #[command(subcommand)]
     Auth(access::AuthCommand),
-    /// Limit how much the keys with a prefix may take
+    /// Manage size quotas for key prefixes
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
-    /// Measure the throughput and latency of a cluster of mökv or etcd
+    /// Measure the throughput and latency of a mökv or etcd cluster
     Bench(bench::BenchArgs),
-    /// Print the members of the cluster
+    /// List the members of the cluster
     Servers(members::ServersArgs),
-    /// Print each member's status, and check the cluster's health
+    /// Print each member's status and check the cluster's health
     Status(status::StatusArgs),
     /// Show the busiest clients and keys, and lagging watches
     Top(top::TopArgs),
-    /// Show which keys take the memory, largest first
+    /// Show memory usage by key prefix, largest first
     Du(du::DuArgs),
-    /// Let a new server join a cluster that has access control
+    /// Allow a new server to join a cluster that has authentication enabled
     #[command(subcommand)]
     Member(members::MemberCommand),
-    /// Remove one member from its cluster for good
+    /// Permanently remove a running member from its cluster
     Leave(members::LeaveArgs),
-    /// Remove a dead member from its cluster for good
+    /// Permanently remove a dead member from its cluster
     Remove(members::MemberRemoveArgs),
-    /// Prepare the cluster for the end of this pod; for its preStop hook
+    /// Prepare the cluster for this pod's termination, as a preStop hook
     PreStop(pre_stop::PreStopArgs),
     /// Transfer leadership to another member
     TransferLeadership(members::TransferLeadershipArgs),
-    /// Manage an upgrade of the cluster
+    /// Manage a cluster upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
     /// Print a completion script: source <(mokv completion bash)
     Completion {
-        /// The shell
+        /// The shell to generate the script for
         shell: Shell,
     },
-    /// Print this program's version; `mokv status` has each member's
+    /// Print the version of this binary; `mokv status` shows each member's
     Version {
-        /// Also print the commit, and the data formats that this program reads
+        /// Also print the commit and the data formats that this binary can read
         #[arg(short, long)]
         verbose: bool,
     },

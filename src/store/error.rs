@@ -23,22 +23,23 @@ pub enum StoreError {
     /// A key is too long.
     #[error("etcdserver: key of {0} bytes is too long, 4096 are allowed")]
     LongKey(usize),
-    /// A put with `ignore_value` or `ignore_lease` names a missing key, or an operation is empty.
+    /// A put with `ignore_value` or `ignore_lease` refers to a key that does not exist, or an
+    /// operation is empty.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// A put with `ignore_value` has a value.
+    /// A put with `ignore_value` also specifies a value.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// A put with `ignore_lease` has a lease.
+    /// A put with `ignore_lease` also specifies a lease.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
     /// A transaction has more operations than `max-txn-ops`. Split it.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOperations,
-    /// A transaction visits too many keys. Split it.
+    /// A transaction accesses too many keys. Split it.
     #[error("etcdserver: a transaction may read about {MAX_TXN_VISITS} keys or 32 MiB; split it")]
     LargeTxn,
-    /// A transaction writes a key twice.
+    /// A transaction writes the same key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
     /// The sort order or target is unknown.
@@ -47,10 +48,10 @@ pub enum StoreError {
     /// The lease has expired or was revoked. Grant a new one.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// A lease has this id already. Choose another, or 0 to let the server choose.
+    /// A lease with this id already exists. Choose another id, or pass 0 to let the server choose.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// The revision is not kept any more.
+    /// The revision has been compacted.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
     /// The revision does not exist yet.
@@ -59,18 +60,18 @@ pub enum StoreError {
     /// The response would be too large. Set a limit, or read a smaller range.
     #[error("etcdserver: response is too large; set a limit or read a smaller range")]
     LargeResponse,
-    /// The store has as many quotas as it may have. Delete some.
+    /// The store has reached the maximum number of quotas. Delete some of them.
     #[error(
         "a store has at most {MAX_QUOTAS} quotas, whose prefixes take at most 2 MiB; delete some"
     )]
     TooManyQuotas,
-    /// A write would take this prefix beyond its quota.
+    /// A write would exceed the quota of this prefix.
     #[error("prefix quota exceeded")]
     PrefixQuotaExceeded(Box<QuotaUse>),
     /// An add or a numeric comparison found a value that is not a 64-bit decimal integer.
     #[error("the value of {} is not a 64-bit integer; nothing was done", quoted(.0))]
     NotANumber(Box<Bytes>),
-    /// The sum of an add does not fit into 64 bits.
+    /// The result of an add does not fit in 64 bits.
     #[error("adding to {} would overflow 64 bits; nothing was done", quoted(.0))]
     NumberOverflow(Box<Bytes>),
     /// The TTL of a put or an add is out of range.
@@ -79,17 +80,17 @@ pub enum StoreError {
         Lease::MAX_TTL_S
     )]
     InvalidTtl,
-    /// A put has both a TTL and a lease. Use one of them.
+    /// A put specifies both a TTL and a lease. Use only one of them.
     #[error("a put with a ttl gets its own lease, so it cannot have lease or ignore_lease")]
     TtlWithLease,
-    /// A put names the lease of another key with a TTL, while 65,536 leases or more have no keys.
-    /// Grant a lease for both keys.
+    /// A put specifies the lease of another key with a TTL, while 65,536 or more leases have no
+    /// keys. Grant a new lease for both keys.
     #[error("this lease belongs to another key, and too many leases are unused; grant a new one")]
     LeaseOfOtherKey,
     /// The version of a put is out of range.
     #[error("the version of a put must be from 1 to 2^62")]
     InvalidVersion,
-    /// Access control refuses the request.
+    /// Access control rejected the request.
     #[error(transparent)]
     Auth(#[from] AuthError),
 }

@@ -238,31 +238,32 @@ pub enum MemberChangeKind {
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[repr(i32)]
 pub enum MemberChangeError {
-    /// The removal would leave no healthy majority, or the members are being changed. Retry later.
+    /// The removal would leave the cluster without a healthy majority, or another membership change
+    /// is in progress. Retry later.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy = 0,
     /// No member has this name or id. See `mokv servers`.
     #[error("etcdserver: member not found")]
     NoSuchMember = 1,
-    /// A peer URL lacks its scheme, host or port.
+    /// A peer URL is missing its scheme, host or port.
     #[error("etcdserver: given member URLs are invalid")]
     InvalidUrls = 2,
-    /// `MemberAdd` or `MemberUpdate` names the peer URL of another member.
+    /// `MemberAdd` or `MemberUpdate` specifies a peer URL that belongs to another member.
     #[error("etcdserver: Peer URLs already exists")]
     UrlExists = 3,
-    /// `MemberPromote` names a voter.
+    /// The target of `MemberPromote` is already a voter.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner = 4,
-    /// `MemberPromote` names a learner that has not caught up. Retry later.
+    /// The target of `MemberPromote` is a learner that has not caught up. Retry later.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     LearnerNotReady = 5,
     /// The only voter cannot be removed.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     LastVoter = 6,
-    /// The cluster is full. Remove a member.
+    /// The cluster has the maximum number of members. Remove one first.
     #[error("the cluster has as many members as it may have; remove one")]
     TooManyMembers = 7,
-    /// `MemberPromote` names a member with the setting `non-voter`. Restart it without that.
+    /// The target of `MemberPromote` has the `non-voter` setting. Restart it without that setting.
     #[error("the member has the setting non-voter; restart it without that, and promote it then")]
     NonVoter = 8,
 }

@@ -163,14 +163,14 @@ async fn a_few_new_keys_do_not_hide_that_the_cluster_was_emptied() {
     setup.restart_empty().await;
     let client = setup.cluster.client();
     client.set("app/k", "again").await.expect("it serves");
-    setup.run("export lower").await.says(0, "the cluster has gone back");
+    setup.run("export lower").await.says(0, "the cluster was rolled back");
 
     // Now the cluster's revision exceeds the old one, and its leased keys outnumber the lost keys.
     // The loss must still be detected.
     for key in ["a", "b", "c", "d"] {
         setup.run(&format!("set {key} v --ttl 1h")).await.ok();
     }
-    setup.run("export passed").await.says(0, "the cluster has gone back");
+    setup.run("export passed").await.says(0, "the cluster was rolled back");
     setup.run("snapshot save backup").await.says(0, "has fallen from 3 to 1");
 
     for (name, contents) in good {

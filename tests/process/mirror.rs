@@ -366,7 +366,7 @@ async fn a_source_that_comes_back_empty_ends_the_mirror_and_deletes_nothing() {
     source.kill(0);
     fs::remove_dir_all(&source.nodes[0].data_dir).unwrap();
     source.start_node(0);
-    wait_for_exit(mirror).await.says(FAILED, "the cluster has gone back");
+    wait_for_exit(mirror).await.says(FAILED, "the cluster was rolled back");
 
     // The checkpoint of the failed mirror would block one with another source.
     let to = target.client();

@@ -66,7 +66,7 @@ pub(crate) fn rollback_warning(reader: &ArchiveReader, chosen: &TimelineCatalog)
     let later = chosen.timeline.number;
     Some(format!(
         "timeline {later} began at revision {}, below revision {} of timeline {earlier}, so the cluster \
-         may have come back empty; reading the archive needs --timeline {earlier} for the data from before \
+         may have lost its data; reading the archive needs --timeline {earlier} for the data from before \
          that, or --timeline {later}",
         chosen.first_revision()?,
         pre_rollback.end()?.revision

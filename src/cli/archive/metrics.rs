@@ -68,28 +68,28 @@ impl ArchiverMetrics {
 
         let lag = opts(
             "lag_seconds",
-            "The age of the newest state that can be restored: every write that was acknowledged \
-             earlier is in the archive",
+            "Age of the newest restorable state; every write acknowledged before then is in the \
+             archive",
         );
         let failures = opts(
             "failures_total",
-            "Failed attempts, which are repeated: `watch`, `log`, `base`, `check`, `merge` or `prune`",
+            "Failed attempts, which are retried, by task: `watch`, `log`, `base`, `check`, `merge` or `prune`",
         );
         let expired = opts(
             "outlived_timeline_bytes",
-            "The size of an ended timeline beyond its retention; `mokv archive prune URL --timeline N` \
-             deletes it. 0 for the timeline that is written",
+            "Size of an ended timeline that is past its retention period; delete it with \
+             `mokv archive prune URL --timeline N`. 0 for the current timeline",
         );
 
         let metrics = ArchiverMetrics {
             lag_from_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
             lag: add(&registry, Gauge::with_opts(lag)),
-            revision: gauge("revision", "The last revision in the archive"),
-            source_revision: gauge("source_revision", "The last revision that the source reported"),
-            timeline: gauge("timeline", "The number of the timeline that is written"),
+            revision: gauge("revision", "Latest revision in the archive"),
+            source_revision: gauge("source_revision", "Latest revision reported by the source"),
+            timeline: gauge("timeline", "Number of the current timeline"),
             spool_bytes: gauge(
                 "spool_bytes",
-                "The temporary file for changes that wait for the bucket",
+                "Size of the temporary file of changes waiting to be uploaded",
             ),
             without_retention: gauge(
                 "timelines_without_retention",
@@ -97,8 +97,8 @@ impl ArchiverMetrics {
             ),
             expired: Mutex::default(),
             expired_bytes: add(&registry, IntGaugeVec::new(expired, &["timeline"])),
-            holes: counter("holes_total", "Holes that were recorded in the log"),
-            bases: counter("bases_total", "Bases that were stored"),
+            holes: counter("holes_total", "Gaps recorded in the archive's log"),
+            bases: counter("bases_total", "Base backups stored"),
             failures: add(&registry, IntCounterVec::new(failures, &["task"])),
             registry,
         };

@@ -58,15 +58,17 @@ const MIN_RETENTION: Duration = Duration::from_secs(2);
 /// The options of `mokv archive run`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
-    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
+    /// The archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
-    /// Keep point-in-time recovery possible for this long [default: as stored in the archive; 7d in a new one]
+    /// The retention period for point-in-time recovery [default: as stored in the archive; 7d for a
+    /// new archive]
     #[arg(long, value_name = "TIME", value_parser = optional_retention)]
     retention: Option<RetentionFlag>,
     /// Serve Prometheus metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     metrics_addr: Option<SocketAddr>,
-    /// Keep up to this much in TMPDIR while the bucket is down; after that, a gap may arise
+    /// Buffer up to this much data in TMPDIR while the bucket is unavailable; beyond that, the
+    /// archive may have a gap
     #[arg(long, value_name = "SIZE", default_value = "2Gi", value_parser = values::size)]
     max_spool_bytes: usize,
     #[command(flatten)]

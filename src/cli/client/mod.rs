@@ -52,30 +52,32 @@ const DIAGNOSTIC_COMMANDS: [&str; 3] = ["status", "servers", "lease list"];
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
-    /// Members, comma separated; the others are discovered [default: 127.0.0.1:8400]
+    /// Comma-separated member addresses; the other members are discovered automatically
+    /// [default: 127.0.0.1:8400]
     #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV, hide_env_values = true)]
     #[arg(value_parser = reject_userinfo)]
     endpoints: Vec<String>,
-    /// Give up after this time: 500ms, 1.5s, 1m30s
+    /// The timeout for each request: 500ms, 1.5s, 1m30s
     #[arg(long, value_name = "TIME", default_value = DEFAULT_TIMEOUT)]
     #[arg(value_parser = values::time_limit)]
     pub(crate) timeout: Duration,
-    /// Use TLS, and trust members whose certificate this CA has signed, in PEM
+    /// Use TLS, and verify the members' certificates against this CA (PEM)
     #[arg(long, value_name = "FILE", env = CACERT_ENV)]
     cacert: Option<PathBuf>,
-    /// This client's certificate, in PEM, if required
+    /// The client certificate (PEM), if the cluster requires one
     #[arg(long, value_name = "FILE", env = CERT_ENV, requires_all = ["cacert", "key_file"])]
     cert: Option<PathBuf>,
-    /// The private key of that certificate
+    /// The private key of the client certificate
     #[arg(long = "key", value_name = "FILE", env = KEY_ENV)]
     key_file: Option<PathBuf>,
-    /// Expect this name in the members' certificates instead of the host, as through a tunnel
+    /// Verify the members' certificates against this name instead of the host name, for example
+    /// through a tunnel
     #[arg(long, value_name = "NAME", env = SERVER_NAME_ENV, requires = "cacert")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     tls_server_name: Option<String>,
     #[command(flatten)]
     user: UserArgs,
-    /// plain, table or json; each is described below
+    /// The output format: plain, table or json (see below)
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     pub(crate) output: Option<OutputFormat>,
 }

@@ -20,26 +20,26 @@ use crate::cli::quoting::{display_name, quote};
 // The address of the source cluster, and the caller's identity there.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SourceClusterArgs {
-    /// Members of the source, comma separated
+    /// Comma-separated member addresses of the source cluster
     #[arg(long, value_name = "HOST:PORT", required = true, value_parser = reject_userinfo)]
     from: Vec<String>,
-    /// Use TLS to the source, and trust this CA
+    /// Use TLS for the source, and verify its certificates against this CA
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
-    /// This client's certificate for the source
+    /// The client certificate for the source
     #[arg(long, value_name = "FILE", requires_all = ["from_cacert", "from_key"])]
     from_cert: Option<PathBuf>,
-    /// The private key of that certificate
+    /// The private key of the client certificate for the source
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
-    /// Expect this name in the source's certificates instead of the host
+    /// Verify the source's certificates against this name instead of the host name
     #[arg(long, value_name = "NAME", requires = "from_cacert")]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     from_tls_server_name: Option<String>,
-    /// Read the source as this user; asks at the terminal if no password is given
+    /// Authenticate to the source as this user; prompts for the password if none is specified
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<SecretText>,
-    /// A file with that user's password on one line
+    /// Read the source user's password from this one-line file
     #[arg(long, value_name = "FILE", requires = "from_user")]
     from_password_file: Option<PathBuf>,
 }

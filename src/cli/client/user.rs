@@ -15,14 +15,15 @@ use crate::cli::quoting::{display_name, quote};
 // The user as which a command makes its calls.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct UserArgs {
-    /// Make the calls as this user; asks at the terminal if no password is given
+    /// Authenticate as this user; prompts for the password if none is specified
     #[arg(long, value_name = "NAME[:PASSWORD]", env = USER_ENV, hide_env_values = true)]
     user: Option<SecretText>,
-    /// The user's password; with it, NAME may have a colon. Others on this machine can see flags
+    /// The user's password; NAME may then contain a colon. Flags are visible to other users of this
+    /// machine
     #[arg(long, value_name = "PASSWORD", env = PASSWORD_ENV, hide_env_values = true)]
     #[arg(allow_hyphen_values = true)]
     password: Option<SecretText>,
-    /// A file with the user's password on one line
+    /// Read the user's password from this one-line file
     #[arg(long, value_name = "FILE", env = PASSWORD_FILE_ENV)]
     password_file: Option<PathBuf>,
 }

@@ -54,44 +54,48 @@ const NO_BASE_MESSAGE: &str = "the archive has no base yet";
 const RECONNECT_STATE: &str = "seam";
 
 const RUN_HELP: &str = "\
-The source is mökv or etcd. With access control, the user needs the role root. Several archivers may \
-write to one archive.
+The source can be mökv or etcd. If authentication is enabled, the user must have the root role. \
+Several archivers can write to the same archive.
 
-For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another provider \
-AWS_ENDPOINT_URL. For Azure, set AZURE_STORAGE_ACCOUNT, and AZURE_STORAGE_KEY or \
-AZURE_STORAGE_SAS_TOKEN. docs/reference/archive.md lists the variables for roles.";
+For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, plus AWS_ENDPOINT_URL for a \
+provider other than AWS. For Azure, set AZURE_STORAGE_ACCOUNT and either AZURE_STORAGE_KEY or \
+AZURE_STORAGE_SAS_TOKEN. See docs/reference/archive.md for role-based credentials.";
 
 const LOG_HELP: &str = "\
-Output, a line a change:
-  plain  TIME, REVISION, PUT or DELETE, KEY and the start of VALUE, between tabs (the default);
-         more than 10 deletes of one revision share a line
+Output, one line per change:
+  plain  TIME, REVISION, PUT or DELETE, KEY and the start of VALUE, tab-separated (the default);
+         more than 10 deletes in one revision are combined into one line
   json   {\"time\", \"late\", \"type\", \"key\", \"value\", \"encoding\", \"revision\", \"lease\"}
-A time is that of the arrival at the archiver. It is late, and marked with <, if none was watching.
-Exits with 1 if changes are missing, because of a gap or a lost object.";
+TIME is when the archiver received the change. It is late, and marked with <, if no archiver was watching.
+Exits with 1 if changes are missing because of a gap or a lost object.";
 
 const PRUNE_HELP: &str = "\
-The retention counts back from the last time in the archive. An archiver prunes by itself, and may run \
-meanwhile. Both keep the last state of each timeline. Only --timeline deletes one, once it has expired and \
-another timeline has a later state. With --timeline and less than the stored retention, the command deletes the \
-whole timeline, or deletes nothing and exits with 1.";
+The retention period is measured back from the latest time in the archive. An archiver prunes \
+automatically, and can keep running during this command. Both always keep the last state of each \
+timeline.
+
+A timeline is deleted only with --timeline, and only once it has expired and another timeline has \
+a later state. If you pass --timeline with a shorter retention than the stored one, the command \
+either deletes the entire timeline, or deletes nothing and exits with 1.";
 
 /// The commands for archives.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ArchiveCommand {
-    /// Keep a directory, an S3 bucket or an Azure container within seconds of a cluster
+    /// Continuously archive a cluster to a directory, an S3 bucket or an Azure container, with a
+    /// lag of seconds
     #[command(after_help = RUN_HELP)]
     Run(Box<RunArgs>),
-    /// Print the revisions and times that can be restored, and the gaps
+    /// Print the revisions and times that can be restored, and any gaps
     Status(ArchiveStatusArgs),
-    /// Read every object, and report those that are corrupt or missing
+    /// Read every object in an archive, and report any that are corrupt or missing
     Verify {
-        /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
+        /// The archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
         url: PathBuf,
     },
-    /// Print the changes of keys, with their times
+    /// Print the archived changes to keys, with timestamps
     #[command(after_help = LOG_HELP)]
     Log(ArchiveLogArgs),
-    /// Delete what is older than the retention, without a cluster
+    /// Delete data older than the retention period; does not require a cluster
     #[command(after_help = PRUNE_HELP)]
     Prune(ArchivePruneArgs),
 }
@@ -99,15 +103,15 @@ pub(crate) enum ArchiveCommand {
 /// The options of `mokv archive status`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ArchiveStatusArgs {
-    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
+    /// The archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
-    /// Exit with 1 if the latest restorable time is older than this; give at least 1m
+    /// Exit with 1 if the latest restorable time is older than this; use at least 1m
     #[arg(long, value_name = "TIME", value_parser = parse_age)]
     max_age: Option<Duration>,
     /// Read only this timeline
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
-    /// plain, table or json [default: table]
+    /// The output format: plain, table or json [default: table]
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     output: Option<OutputFormat>,
 }
@@ -120,15 +124,15 @@ fn parse_age(text: &str) -> Result<Duration, String> {
 /// The options of `mokv archive prune`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ArchivePruneArgs {
-    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
+    /// The archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
-    /// Use this retention once [default: the one that each timeline stores]
+    /// Override the retention period for this run [default: as stored in each timeline]
     #[arg(long, value_name = "TIME", value_parser = run::retention)]
     retention: Option<u64>,
-    /// Prune only this timeline; delete all of it if it has ended and expired
+    /// Prune only this timeline, and delete it entirely if it has ended and expired
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
-    /// Print what would be deleted, and delete nothing
+    /// Print what would be deleted without deleting it
     #[arg(long)]
     dry_run: bool,
 }
@@ -136,23 +140,23 @@ pub(crate) struct ArchivePruneArgs {
 /// The options of `mokv archive log`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ArchiveLogArgs {
-    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
+    /// The archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
-    /// The key [default: all keys]
+    /// Print only the changes to this key [default: all keys]
     key: Option<String>,
-    /// Print the changes of all keys that begin with KEY
+    /// Print the changes to all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
-    /// Begin at this revision or time: 1234, '20m ago', '2026-12-27 14:05'
+    /// Start at this revision or time: 1234, '20m ago', '2026-12-27 14:05'
     #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
     since: Option<RestorePoint>,
-    /// End at this revision or time
+    /// Stop at this revision or time
     #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
     until: Option<RestorePoint>,
-    /// Read this timeline [default: the one that had begun at --until, or the newest]
+    /// Read this timeline [default: the one that was current at --until, or the newest]
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
-    /// plain or json
+    /// The output format: plain or json
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     output: Option<OutputFormat>,
 }

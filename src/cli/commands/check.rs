@@ -14,15 +14,15 @@ use crate::cli::output::{OutputFormat, print_rows};
 use crate::cli::quoting::quote;
 
 const CHECK_HELP: &str = "\
-Writes the key through each endpoint, reads it through all, and finally removes it. \
-Refuses a key with a value that it did not write.
+Writes the key through each endpoint, reads it back through all endpoints, and finally deletes it. \
+Fails if the key has a value that this command did not write.
 
 Output:
-  table  ENDPOINT, WRITTEN IN, READ IN; a line an endpoint (the default)
+  table  ENDPOINT, WRITTEN IN, READ IN; one line per endpoint (the default)
   plain  the same, tab-separated, without a header
   json   a list of {\"endpoint\", \"written_in_ms\", \"read_in_ms\"}
 
-Exits with 4 when an endpoint does not serve, and with 1 when one reads another value.";
+Exits with 4 if an endpoint is unavailable, and with 1 if an endpoint returns a different value.";
 
 const DEFAULT_KEY: &str = "mokv-check";
 /// The prefix of each value that the check writes. The endpoint follows it.

@@ -16,21 +16,23 @@ use crate::server::ServerSettings;
 use crate::server::preflight::{self, CheckResult, OtherFiles, PreflightCheck, StartKind};
 
 const HELP: &str = "\
-With etcd's flags, examines the server that `mokv etcd` would start, and says so in its first line: \
-`mokv doctor etcd --config-file etcd.yaml`. ETCD_* variables have the same effect, unless a server \
-option names a data directory, a name, an address, members or TLS.";
+With etcd's flags, checks the server that `mokv etcd` would start, and reports this in the first \
+line of output: `mokv doctor etcd --config-file etcd.yaml`. ETCD_* variables have the same effect, \
+unless a server option specifies a data directory, a name, an address, members or TLS.";
 
 /// Prints each check as ok, warn or fail, with what to do. Exits with 1 if a check fails.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct DoctorArgs {
-    /// plain, table or json (a list of {name, outcome, detail, fix}) [default: plain]
+    /// The output format: plain, table or json (a list of {name, outcome, detail, fix})
+    /// [default: plain]
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     output: Option<OutputFormat>,
-    /// Examine a server that is running, as before an upgrade: its ports and directory may be in use
+    /// Check a running server, for example before an upgrade; its ports and data directory may be
+    /// in use
     #[arg(long)]
     restart: bool,
-    /// The word `etcd`, and the flags of etcd
+    /// The word `etcd`, followed by etcd flags
     #[arg(value_name = "ETCD", trailing_var_arg = true)]
     etcd: Vec<OsString>,
     #[command(flatten)]

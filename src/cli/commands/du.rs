@@ -31,30 +31,31 @@ const PAGE_ENTRIES: RangeInclusive<usize> = 256..=8192;
 const NAME_BYTES_PER_ENTRY: usize = 128;
 
 const HELP: &str = "\
-Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
-values need on each member, and SIZE their length. CHARGE is what a quota counts: SIZE, and 128 bytes for each key. \
-The history is the memory that a compaction frees. A lease takes memory until it ends, also without keys. \
-A key with a TTL has a lease of its own, which counts as history once the key is deleted.
+Groups keys by prefix, up to the next separator; if there is only one group, it is expanded. \
+MEMORY is the memory that live keys and values use on each member, and SIZE is their length. \
+CHARGE is the amount that counts against a quota: SIZE plus 128 bytes per key. The history is the \
+memory that a compaction would free. A lease uses memory until it ends, even if it has no keys. A \
+key with a TTL has its own lease, which counts as history once the key is deleted.
 
-On etcd, reads all keys and values with the prefix. MEMORY is then an estimate for mökv, and the history and \
-the leases are left out.
+On etcd, the command reads all keys and values with the prefix. MEMORY is then an estimate of what \
+mökv would use, and the history and leases are omitted.
 
 Output:
   table  MEMORY, SIZE, KEYS, CHARGE, NAME; then the other entries, the total, the history, and any leases and quotas (the default)
-  plain  a line an entry: MEMORY and SIZE in bytes, KEYS, NAME
+  plain  one line per entry: MEMORY and SIZE in bytes, KEYS, NAME
   json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"charge_bytes\", \"keys\", \"history_bytes\", \"leases\", \"lease_bytes\", \"quotas\"}";
 
 /// Shows what takes the memory.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct DuArgs {
-    /// Only keys with this prefix
+    /// Include only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-    /// The text that ends a key prefix
+    /// The separator at which keys are grouped into prefixes
     #[arg(long, value_name = "TEXT", default_value = "/", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     separator: String,
-    /// Show this many entries; 0 is all
+    /// Show at most this many entries; 0 shows all
     #[arg(long, value_name = "N", default_value_t = 20)]
     limit: usize,
     #[command(flatten)]

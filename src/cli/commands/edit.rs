@@ -28,15 +28,16 @@ use crate::cli::quoting::{display_name, quote};
 const MAX_EXTENSION_BYTES: usize = 16;
 
 const HELP: &str = "\
-Runs VISUAL, EDITOR or vi, and prints as `mokv set` does. The key keeps its lease, and gains no final \
-newline. Writes nothing if the editor fails, the text is empty, or the value changed meanwhile; stderr \
-then names a file with your text.";
+Opens the value in VISUAL, EDITOR or vi, and prints the same output as `mokv set`. The key keeps \
+its lease, and no trailing newline is added. Nothing is written if the editor fails, the text is \
+empty, or the value has changed in the meantime; the command then reports on stderr which file \
+contains your text.";
 
 /// Changes a value in an editor.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct EditArgs {
-    /// The key
+    /// The key to edit
     key: String,
     #[command(flatten)]
     client: ClientArgs,

@@ -29,20 +29,24 @@ use crate::cli::quoting::quote;
 const EMPTY_REVISION: u64 = 1;
 
 const HELP: &str = "\
-Prints the puts and deletes of KEY, oldest first, and says on stderr how far back they reach. The first line may \
-be older than that: it is the value that the key had then. Needs only the permission to read KEY.
+Prints the puts and deletes of KEY, oldest first, and reports on stderr how far back the history \
+goes. The first line may be older, because it shows the value that the key had at that point. \
+Requires only read permission on KEY.
 
-With --from, reads no cluster. An archive reaches back as far as its retention, and the command reads its oldest base \
-backup and its whole log. Only the changes in the log have a time; one marked with < happened earlier than shown.
+With --from, the command does not contact a cluster. An archive goes back as far as its retention \
+period, and the command reads its oldest base backup and its entire log. Only changes in the log \
+have a timestamp; a change marked with < happened earlier than shown.
 
-Also works on etcd 3.4 to 3.7. To return to a version, use `mokv undo`. Only the audit log has the authors of changes.
+The command also works on etcd 3.4 to 3.7. To revert to a version, use `mokv undo`. Only the audit \
+log records who made each change.
 
-Output, a line a version; VERSION counts the puts since the key was created, unless a put has set it, and is 0 for a delete:
-  plain  REVISION, PUT or DELETE, VERSION, with an archive TIME, and VALUE, between tabs (the default)
+Output, one line per version; VERSION counts the puts since the key was created, unless a put set it explicitly, and is 0 for a delete:
+  plain  REVISION, PUT or DELETE, VERSION, TIME (archives only) and VALUE, tab-separated (the default)
   json   {\"type\", \"key\", \"value\", \"encoding\", \"revision\", \"version\", \"lease\"}, and with an
          archive \"time\" and \"late\", as in `mokv archive log`
 
-Exits with 3 if there is no version, and with 1 if revisions are missing between the first and the last.";
+Exits with 3 if the key has no versions, and with 1 if revisions are missing between the first and \
+the last.";
 
 /// Prints the versions of a key.
 #[derive(Debug, clap::Args)]

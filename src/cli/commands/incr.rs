@@ -12,35 +12,37 @@ use crate::cli::output::{OutputFormat, PAIR_HEADER, pair_row, print_json_pair, p
 use crate::cli::quoting::display_name;
 
 const HELP: &str = "\
-The value is a signed 64-bit decimal; a missing key counts as 0. The key keeps its lease. Prints the \
-sum in the formats of `mokv get`. If the sum would be outside --min or --max, prints the present value \
-with revision 0, and exits with 1.
+The value is a signed 64-bit decimal integer, and a missing key counts as 0. The key keeps its \
+lease. Prints the result in the same formats as `mokv get`. If the result would be outside --min \
+or --max, prints the current value with revision 0 and exits with 1.
 
-A write with an unknown outcome is not repeated, and exits with 4. With --idempotency-key it is \
-repeated until --timeout, and you may run the command again: for a day, the key mokv/receipts/ID \
-records its outcome, so the user needs permission to read and write that key. A repeat reports the \
-first outcome, also if that was out of bounds, and prints no sum if that revision is compacted. That option and --ttl do not work on etcd, or before an upgrade from 0.12.0 is \
-finalized.";
+If the outcome of the write is unknown, the command exits with 4 and does not retry. With \
+--idempotency-key, it retries until --timeout, and you can safely run it again. The outcome is \
+recorded for one day in the key mokv/receipts/ID, so the user needs permission to read and write \
+that key. A repeated command reports the original outcome, even if that was out of bounds, and \
+prints no result if that revision has been compacted.
+
+--idempotency-key and --ttl do not work on etcd, or until an upgrade from 0.12.0 is finalized.";
 
 /// Adds to the number in a key.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct IncrArgs {
-    /// The key
+    /// The key of the counter
     key: String,
-    /// May be negative
+    /// The amount to add, which may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     amount: i64,
-    /// Add only if the sum is at least this
+    /// Add only if the result is at least N
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     min: Option<i64>,
-    /// Add only if the sum is at most this
+    /// Add only if the result is at most N
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max: Option<i64>,
-    /// If the key is new, remove it after this time: 60, 90s, 1h
+    /// If the key is new, expire it after this time: 60, 90s, 1h
     #[arg(long, value_name = "TIME", value_parser = values::ttl)]
     ttl: Option<Duration>,
-    /// Add only once, however often the command runs with this id
+    /// Add only once, even if the command is repeated with the same id
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     idempotency_key: Option<String>,
     #[command(flatten)]

@@ -23,29 +23,29 @@ use crate::cli::quoting::{SuggestedCommand, display_name};
 
 const GET_HELP: &str = "\
 Output:
-  plain  the raw value; on a terminal, whole lines with controls as \\xNN (the default)
+  plain  the raw value; on a terminal, whole lines with control characters as \\xNN (the default)
   table  KEY, VALUE, REVISION; unprintable bytes as \\n, \\t, \\xNN
-  json   {\"key\", \"value\", \"encoding\", \"revision\"}; encoding is utf8, or base64 for other values
+  json   {\"key\", \"value\", \"encoding\", \"revision\"}; encoding is utf8, or base64 for binary values
 
-With --prefix, prints as `mokv list` does. Exits with 3 if nothing is found.";
+With --prefix, the output is the same as for `mokv list`. Exits with 3 if no key is found.";
 
 /// Prints the value of a key.
 #[derive(Debug, clap::Args)]
 #[command(after_help = GET_HELP)]
 pub(crate) struct GetArgs {
-    /// The key
+    /// The key to read
     key: String,
-    /// Print all keys with this prefix
+    /// Print all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
-    /// Read any member's possibly old data; needs no quorum
+    /// Allow a stale read from any member; does not require a quorum
     #[arg(long)]
     stale: bool,
-    /// Read at this revision, unless compacted
+    /// Read at this revision, which must not be compacted
     #[arg(long, value_name = "N", conflicts_with = "stale")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
-    /// Also restart the key's time to live
+    /// Also renew the key's time to live
     #[arg(long, conflicts_with_all = ["prefix", "stale", "revision"])]
     renew: bool,
     #[command(flatten)]
@@ -53,36 +53,37 @@ pub(crate) struct GetArgs {
 }
 
 const SET_HELP: &str = "\
-The value is stored byte for byte: `echo` adds a newline, `printf %s` does not. \
-An empty stdin is refused; `mokv set KEY ''` writes an empty value. \
-After `--`, each word is taken as it is, also a lone dash: mokv set -- \"$key\" \"$value\"
+The value is stored byte for byte; note that `echo` adds a newline, while `printf %s` does not. \
+Empty input on stdin is rejected; to write an empty value, use `mokv set KEY ''`. After `--`, \
+every argument is taken literally, even a single dash: mokv set -- \"$key\" \"$value\"
 
 Output:
   plain  OK (the default)
   table  KEY, REVISION
   json   {\"key\", \"revision\"}
 
-Exits with 4 without a quorum, or if the outcome is unknown; stderr says which.";
+Exits with 4 if there is no quorum or the outcome is unknown; the error message says which.";
 
 /// Sets the value of a key.
 #[derive(Debug, clap::Args)]
 #[command(after_help = SET_HELP)]
 pub(crate) struct SetArgs {
-    /// The key
+    /// The key to write
     key: String,
-    /// The value; stdin if omitted, or if it is - and no -- precedes it
+    /// The value; read from stdin if omitted, or if it is `-` and does not follow `--`
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
     /// The value follows `--`.
     #[arg(skip)]
     pub(crate) is_value_literal: bool,
-    /// Write only if the key was last written at this revision; 0: only if absent
+    /// Write only if the key was last modified at this revision; with 0, only if the key does not
+    /// exist
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
-    /// Remove the key after this time, unless set again or renewed: 60, 90s, 1h
+    /// Expire the key after this time, unless it is set again or renewed: 60, 90s, 1h
     #[arg(long, value_name = "TIME", value_parser = values::ttl)]
     ttl: Option<Duration>,
-    /// Remove the key when this lease expires or is revoked
+    /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = values::lease_id, conflicts_with = "ttl")]
     lease: Option<i64>,
     #[command(flatten)]
@@ -90,8 +91,9 @@ pub(crate) struct SetArgs {
 }
 
 const DELETE_HELP: &str = "\
-Removes up to 128 keys, or one prefix, atomically; `mokv txn` takes several prefixes. Missing keys are no \
-error; stderr reports them, and the count for --prefix and --all.
+Atomically deletes up to 128 keys, or one prefix; to delete several prefixes, use `mokv txn`. A \
+missing key is not an error, but is reported on stderr, as is the number of keys deleted with \
+--prefix or --all.
 
 Output, for each key:
   plain  OK (the default)
@@ -102,16 +104,16 @@ Output, for each key:
 #[derive(Debug, clap::Args)]
 #[command(after_help = DELETE_HELP)]
 pub(crate) struct DeleteArgs {
-    /// The keys
+    /// The keys to delete
     #[arg(required_unless_present = "all", value_name = "KEY")]
     keys: Vec<String>,
-    /// Remove all keys that begin with KEY, which is one word and not empty
+    /// Delete all keys that begin with KEY, which must be a single non-empty argument
     #[arg(long)]
     prefix: bool,
-    /// Remove all keys of the cluster
+    /// Delete all keys in the cluster
     #[arg(long, conflicts_with_all = ["keys", "prefix", "if_revision"])]
     all: bool,
-    /// Remove one key only if last written at this revision
+    /// Delete a single key only if it was last modified at this revision
     #[arg(long, value_name = "N", conflicts_with = "prefix")]
     if_revision: Option<u64>,
     #[command(flatten)]

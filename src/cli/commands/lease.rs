@@ -19,28 +19,29 @@ Output:
   json   {\"id\", \"ttl\"}";
 
 const KEEP_ALIVE_HELP: &str = "\
-Prints the id and the TTL in seconds after each renewal. Once it runs, it waits through any outage. \
-Exits with 3 when the lease is gone.";
+Prints the id and the TTL in seconds after each renewal. Once started, the command continues \
+through any outage. Exits with 3 when the lease no longer exists.";
 
 const TTL_HELP: &str = "\
 Output:
-  plain  the whole seconds left, then a line a key (the default)
+  plain  the remaining time in whole seconds, then one line per key (the default)
   table  ID, TTL, GRANTED, KEYS, USER
   json   {\"id\", \"ttl\", \"granted_ttl\", \"keys\", \"user\"}
 
-Only the role root sees the user that has taken a lease. Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 for a missing lease.";
+The user who created a lease is shown only to users with the root role. Unprintable bytes in keys \
+appear as \\n, \\t, \\xNN. Exits with 3 if the lease does not exist.";
 
 const LIST_HELP: &str = "\
 Output:
-  plain  a line for each id (the default)
+  plain  one id per line (the default)
   table  ID, USER
   json   a list of {\"id\", \"user\"}
 
-Only the role root sees the user that has taken a lease.";
+The user who created a lease is shown only to users with the root role.";
 
 const KEY_TTL_HELP: &str = "\
 Output:
-  plain  the seconds, or -1 without a lease (the default)
+  plain  the remaining seconds, or -1 if the key has no lease (the default)
   table  KEY, TTL, GRANTED, LEASE
   json   {\"key\", \"ttl\", \"granted_ttl\", \"lease\"}";
 
@@ -57,37 +58,37 @@ pub(crate) struct KeyTtlArgs {
 /// The commands for leases.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum LeaseSubcommand {
-    /// Create a lease, for `mokv set --lease`
+    /// Create a lease for use with `mokv set --lease`
     #[command(after_help = GRANT_HELP)]
     Grant {
-        /// Time to live, raised to 2 seconds: 60, 90s, 1h
+        /// The time to live, rounded up to at least 2 seconds: 60, 90s, 1h
         #[arg(value_parser = values::ttl)]
         ttl: Duration,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Revoke a lease, and remove its keys
-    #[command(after_help = "Exits with 3 for a missing lease.")]
+    /// Revoke a lease and delete its keys
+    #[command(after_help = "Exits with 3 if the lease does not exist.")]
     Revoke(LeaseTargetArgs),
     /// Renew a lease until Ctrl-C
     #[command(after_help = KEEP_ALIVE_HELP)]
     KeepAlive {
-        /// Renew it only once
+        /// Renew the lease once and exit
         #[arg(long)]
         once: bool,
         #[command(flatten)]
         target: LeaseTargetArgs,
     },
-    /// Print the time that a lease has left
+    /// Print the remaining time to live of a lease
     #[command(visible_alias = "timetolive", after_help = TTL_HELP)]
     Ttl {
-        /// Also print its keys
+        /// Also print the keys attached to the lease
         #[arg(long)]
         keys: bool,
         #[command(flatten)]
         target: LeaseTargetArgs,
     },
-    /// Print all leases
+    /// List all leases
     #[command(visible_alias = "ls", after_help = LIST_HELP)]
     List(ClientArgs),
 }
@@ -95,7 +96,7 @@ pub(crate) enum LeaseSubcommand {
 // The arguments of the subcommands that act on an existing lease.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LeaseTargetArgs {
-    /// The hexadecimal lease id
+    /// The lease id, in hexadecimal
     #[arg(value_parser = values::lease_id)]
     id: i64,
     #[command(flatten)]

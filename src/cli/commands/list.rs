@@ -16,26 +16,26 @@ const MAX_TABLE_ROWS: usize = 10_000;
 pub(super) const NO_WILDCARD: &str = "; * is not a wildcard, so leave it out";
 
 const LIST_HELP: &str = "\
-Prints keys in order, as of one revision.
+Prints the keys in sorted order, as of a single revision.
 
 Output:
-  plain  a line a key: KEY, tab, VALUE; unprintable bytes as \\n, \\t, \\xNN (the default)
+  plain  one line per key: KEY, tab, VALUE; unprintable bytes as \\n, \\t, \\xNN (the default)
   table  KEY, VALUE, REVISION; at most 10000 keys
-  json   a line a key: {\"key\", \"value\", \"encoding\", \"revision\"}, and the other fields of `mokv export`";
+  json   one line per key: {\"key\", \"value\", \"encoding\", \"revision\"}, and the other fields of `mokv export`";
 
 /// Prints all keys and values.
 #[derive(Debug, clap::Args)]
 #[command(after_help = LIST_HELP)]
 pub(crate) struct ListArgs {
-    /// Only keys with this prefix
+    /// Include only keys with this prefix
     prefix: Option<String>,
-    /// The same
+    /// Same as the PREFIX argument
     #[arg(long = "prefix", value_name = "TEXT", conflicts_with = "prefix")]
     prefix_flag: Option<String>,
-    /// Leave the values out
+    /// Print only the keys, without their values
     #[arg(long)]
     keys_only: bool,
-    /// Print at most this many keys; 0 is all
+    /// Print at most this many keys; 0 prints all
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: u64,
     #[command(flatten)]

@@ -44,27 +44,30 @@ const FIRST_BLOCKER_CHECK_DELAY: Duration = Duration::from_millis(250);
 const MAX_BLOCKER_CHECK_DELAY: Duration = Duration::from_mins(1);
 
 const LOCK_HELP: &str = "\
-COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its \
-exit code is returned. If the lock may be lost, COMMAND and all its descendants get SIGTERM, then \
-SIGKILL, and the exit code is 75. They also end before the release if a signal has ended COMMAND.
+COMMAND receives the lock's key in MOKV_LOCK_KEY and the fencing revision in MOKV_LOCK_REVISION. \
+Signals are forwarded to it, and its exit code is returned. If the lock may have been lost, \
+COMMAND and all its descendants receive SIGTERM, then SIGKILL, and the exit code is 75. If a \
+signal terminates COMMAND, its descendants are also stopped before the lock is released.
 
-COMMAND inherits endpoints, TLS files and user as MOKV_* variables, unless the environment names \
-others; never a password from the prompt.
+COMMAND inherits the endpoints, TLS files and user as MOKV_* variables, unless the environment \
+specifies others. A password entered at the prompt is never passed on.
 
-The key's value names this host and process. Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
+The value of the lock's key identifies this host and process. Without COMMAND, holds the lock \
+until Ctrl-C, and prints the same line as `mokv elect`.";
 
 const ELECT_HELP: &str = "\
-An election is a lock whose holder publishes a value. COMMAND and exit codes follow `mokv lock`.
+An election is a lock whose holder publishes a value. COMMAND and the exit codes work as with \
+`mokv lock`.
 
-Output, once elected without COMMAND, or with --listen at each change:
-  plain  KEY, fencing REVISION and VALUE between tabs; an empty line without a leader (the default)
-  json   {\"key\", \"value\", \"encoding\", \"revision\"}; null without a leader";
+Output, once elected (without COMMAND) or at each change (with --listen):
+  plain  KEY, fencing REVISION and VALUE, tab-separated; an empty line if there is no leader (the default)
+  json   {\"key\", \"value\", \"encoding\", \"revision\"}; null if there is no leader";
 
 /// Runs a command under a lock.
 #[derive(Debug, clap::Args)]
 #[command(after_help = LOCK_HELP)]
 pub(crate) struct LockArgs {
-    /// The lock; its keys begin with NAME/
+    /// The name of the lock; its keys begin with NAME/
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
     #[command(flatten)]
@@ -75,13 +78,13 @@ pub(crate) struct LockArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = ELECT_HELP)]
 pub(crate) struct ElectArgs {
-    /// The election; its keys begin with NAME/
+    /// The name of the election; its keys begin with NAME/
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
-    /// The value that observers see while this candidate leads
+    /// The value that observers see while this candidate is the leader
     #[arg(required_unless_present = "listen", allow_negative_numbers = true)]
     value: Option<String>,
-    /// Print the leader and its changes, instead of taking part
+    /// Print the current leader and each change of leader, instead of campaigning
     #[arg(short, long, alias = "observe", conflicts_with_all = ["value", "command", "ttl", "wait"])]
     listen: bool,
     #[command(flatten)]
@@ -90,13 +93,13 @@ pub(crate) struct ElectArgs {
 
 #[derive(Debug, clap::Args)]
 struct LockHolderArgs {
-    /// A program and its arguments, after two dashes
+    /// The command to run and its arguments, after `--`
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// How long others wait if this process dies
+    /// The lease's time to live, which is how long others must wait if this process dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = values::ttl)]
     ttl: Duration,
-    /// Exit with 73 after waiting this long; 0 tries once
+    /// Wait at most this long, then exit with 73; 0 tries only once
     #[arg(long, value_name = "TIME", value_parser = values::wait)]
     wait: Option<Duration>,
     #[command(flatten)]

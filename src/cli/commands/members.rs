@@ -23,7 +23,8 @@ Output:
   plain  the same, tab-separated, without a header
   json   a list of {\"name\", \"rpc_addr\", \"role\", \"node_id\"}
 
-A server at a new address gives no address for a member that it has not reached yet: - in a table, and \"\" in JSON.";
+A server that has moved to a new address omits the address of any member that it has not reached \
+yet. The address is then - in a table and \"\" in JSON.";
 
 /// Prints the members of the cluster.
 #[derive(Debug, clap::Args)]
@@ -34,13 +35,13 @@ pub(crate) struct ServersArgs {
 }
 
 const ADD_HELP: &str = "\
-While access control is on and peers have no TLS, the leader admits only servers that it expects. \
-Run this before or after you start the new server. Other clusters need no such step. \
-It also succeeds if the cluster has that address already.";
+If authentication is enabled and peers do not use TLS, the leader admits only servers that were \
+added with this command. Other clusters do not require this step. You can run it before or after \
+starting the new server. It also succeeds if the address already belongs to the cluster.";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MemberCommand {
-    /// Let the server at an address join, and copy all keys
+    /// Allow the server at an address to join the cluster and receive all keys
     Add(MemberAddArgs),
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct MemberAddArgs {
     /// The new server's --bind-addr as HOST:PORT, or its peer URL
     #[arg(value_name = "ADDRESS", value_parser = peer_url)]
     url: String,
-    /// Withdraw an earlier `member add` whose server has not joined
+    /// Cancel an earlier `member add` if the server has not joined yet
     #[arg(long)]
     cancel: bool,
     #[command(flatten)]
@@ -59,9 +60,10 @@ pub(crate) struct MemberAddArgs {
 }
 
 const LEAVE_HELP: &str = "\
---endpoints must be that member's address alone. It stops when its removal is \
-committed, and quarantines its data. If that takes longer than --timeout, it stays a member. \
-To stop it temporarily, send SIGTERM: a restart needs no leave.";
+--endpoints must contain only the address of the member to remove. Once the removal is committed, \
+the member stops and quarantines its data. If that takes longer than --timeout, it remains a \
+member. To stop a member temporarily, send SIGTERM instead; it does not have to leave for a \
+restart.";
 
 /// Removes one member from its cluster for good.
 #[derive(Debug, clap::Args)]
@@ -70,7 +72,7 @@ pub(crate) struct LeaveArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Leave even if fewer voters remain than the servers' --min-voters
+    /// Leave even if fewer voters would remain than the servers' --min-voters
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -78,17 +80,18 @@ pub(crate) struct LeaveArgs {
 }
 
 const REMOVE_HELP: &str = "\
-For a member that will not come back. It must be dead, and a majority of the other voters healthy. \
-If its server starts again, it quarantines its data and stops, and joins as a new member at the next \
-start. `mokv leave` removes a member that runs.";
+Use this command for a member that will not return. The member must be dead, and a majority of the \
+other voters must be healthy. If the removed server starts again, it quarantines its data and \
+stops; on the following start, it joins as a new member. To remove a running member, use `mokv \
+leave`.";
 
 /// Removes a dead member from its cluster for good.
 #[derive(Debug, clap::Args)]
 #[command(after_help = REMOVE_HELP)]
 pub(crate) struct MemberRemoveArgs {
-    /// The member's name in `mokv servers`
+    /// The member's name, as shown by `mokv servers`
     name: String,
-    /// Remove it even if fewer voters remain than the servers' --min-voters
+    /// Remove the member even if fewer voters would remain than the servers' --min-voters
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -98,7 +101,7 @@ pub(crate) struct MemberRemoveArgs {
 /// Hands leadership to another member.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TransferLeadershipArgs {
-    /// The next leader's name [default: the leader chooses]
+    /// The name of the new leader [default: chosen by the current leader]
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
     #[command(flatten)]

@@ -58,15 +58,16 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CONTAINER_LOG: &str = "/proc/1/fd/2";
 
 const HELP: &str = "\
-Needs the variables POD_NAME, POD_NAMESPACE and STATEFULSET_NAME, and a service account that may get \
-the StatefulSet. The Helm chart provides these. --endpoints is this pod's member. With access \
-control on, leaving needs a --user with the role root.";
+Requires the POD_NAME, POD_NAMESPACE and STATEFULSET_NAME environment variables, and a service \
+account with permission to get the StatefulSet. The Helm chart provides these. --endpoints must \
+point to this pod's member. If authentication is enabled, leaving the cluster requires a --user \
+with the root role.";
 
 /// Prepares the cluster for the end of this pod; for its preStop hook.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct PreStopArgs {
-    /// Stop after this time even if other members are not healthy
+    /// Exit after this time even if other members are still unhealthy
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = time_limit)]
     wait: Duration,
     #[command(flatten)]

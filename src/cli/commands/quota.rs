@@ -13,51 +13,52 @@ use crate::cli::quoting::quote;
 use crate::server::MAX_KEY_BYTES;
 
 const SET_HELP: &str = "\
-Each key counts with its value and 128 further bytes. A write that would take the prefix beyond its quota is \
-refused. Deletes always pass. A quota below the present use is accepted, and deletes nothing. Needs the role root.
+Each key counts as the size of the key and its value, plus 128 bytes. A write that would exceed \
+the quota is rejected, but deletes are always allowed. You can set a quota below the current \
+usage; no keys are deleted. Requires the root role.
 
 Example:
   mokv quota set shop/ 500Mi";
 
 const LIST_HELP: &str = "\
-A user gets the quotas whose keys it may all read.
+You see a quota only if you can read its entire prefix.
 
 Output:
   table  USED, QUOTA, FULL in percent, PREFIX (the default)
-  plain  the same without a header, and in bytes
+  plain  the same, in bytes and without a header
   json   a list of {\"prefix\", \"encoding\", \"size_bytes\", \"quota_bytes\"}";
 
 /// The commands for quotas.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum QuotaCommand {
-    /// Limit the keys with a prefix, or change that limit
+    /// Set or change the quota of a key prefix
     #[command(after_help = SET_HELP)]
     Set {
         /// The prefix, such as shop/
         #[arg(value_parser = parse_prefix)]
         prefix: String,
-        /// The limit: 500Mi, 1Gi, 2GB
+        /// The size limit: 500Mi, 1Gi, 2GB
         #[arg(value_parser = parse_size)]
         size: u64,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Print the quotas and their use
+    /// List quotas and their usage
     #[command(visible_alias = "ls", after_help = LIST_HELP)]
     List {
-        /// Only the quotas that cover a key with this prefix
+        /// List only the quotas that apply to keys with this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Lift the quota of a prefix; its keys stay
+    /// Delete the quota of a prefix; its keys are kept
     #[command(
         visible_alias = "del",
-        after_help = "Needs the role root. Exits with 3 if the prefix has no quota."
+        after_help = "Requires the root role. Exits with 3 if the prefix has no quota."
     )]
     Delete {
-        /// The prefix, exactly as `mokv quota list` shows it
+        /// The prefix, exactly as shown by `mokv quota list`
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         prefix: String,
         #[command(flatten)]

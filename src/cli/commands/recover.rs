@@ -27,34 +27,38 @@ use crate::server::recovery::{
 };
 
 const HELP: &str = "\
-Run it on the machine of a running survivor, as root or as the server's user, with the server's --data-dir or \
---config-file. If the missing members can start again, start them instead: that loses nothing.
+Run this command on the machine of a surviving member that is still running, as root or as the \
+server's user, with the server's --data-dir or --config-file. If the missing members can be \
+restarted, restart them instead, because that loses no data.
 
-The member asks its peers, and refuses if one has a leader or a newer log, or if a majority runs. After your \
-confirmation, it becomes the only member of a new cluster with all its data. The other survivors then stop; run \
-`mokv recover --rejoin` on each. With TLS, that needs the member's settings, which for etcd's flags follow the word `etcd`.
+The member first queries its peers, and the command fails if any of them has a leader or a newer \
+log, or if a majority is running. After you confirm, the member becomes the only member of a new \
+cluster, and keeps all its data. The other survivors then stop; run `mokv recover --rejoin` on \
+each of them. With TLS, that command needs the member's settings; in etcd-compatible mode, pass \
+them after the word `etcd`.
 
-docs/lost-majority.md has the whole procedure.";
+See docs/lost-majority.md for the full procedure.";
 
 /// The arguments of `mokv recover`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct RecoverArgs {
-    /// Print what would happen, and change nothing
+    /// Print what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask; needs --lost, since silence does not prove that a member is lost
+    /// Do not ask for confirmation; requires --lost, because an unreachable member is not
+    /// necessarily lost
     #[arg(short, long)]
     yes: bool,
-    /// The members that are lost for good; they must be exactly those that do not answer
+    /// The permanently lost members; the list must match the unreachable members exactly
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "rejoin")]
     lost: Vec<String>,
     #[command(flatten)]
     bump: BumpArgs,
-    /// Quarantine the data of a fenced or stopped member, so that it joins the recovered cluster
+    /// Quarantine the data of a fenced or stopped member so that it can join the recovered cluster
     #[arg(long, conflicts_with = "bump_revision")]
     rejoin: bool,
-    /// The word `etcd`, and the flags of etcd
+    /// The word `etcd`, followed by etcd flags
     #[arg(value_name = "ETCD", trailing_var_arg = true)]
     etcd: Vec<OsString>,
     #[command(flatten)]

@@ -14,12 +14,14 @@ use crate::cli::quoting::display_name;
 use crate::server::data_dir;
 
 const HELP: &str = "\
-A member is fenced once --force-new-cluster has replaced its cluster. If that was a mistake, stop the \
-forced cluster, then resume and start each fenced member. One that reaches the forced cluster is fenced again.
+A member is fenced when --force-new-cluster has replaced its cluster. If that was a mistake, stop \
+the forced cluster, then resume and start each fenced member. A member that reaches the forced \
+cluster is fenced again.
 
-If the forced cluster is lost instead, resume and start one fenced member, and run `mokv recover` there.
+If the forced cluster has been lost instead, resume and start one fenced member, and run `mokv \
+recover` on it.
 
-Changes no keys, and also succeeds if the member is not fenced.";
+The command does not change any keys, and also succeeds if the member is not fenced.";
 
 /// The arguments of `mokv resume`.
 #[derive(Debug, clap::Args)]

@@ -15,21 +15,24 @@ use crate::cli::quoting::display_name;
 const PROFILE: &str = include_str!("../../../deploy/docker/seccomp.json");
 
 const HELP: &str = "\
-This is Docker's default profile plus io_uring_setup, io_uring_enter and io_uring_register. It omits the rules \
-that depend on capabilities, which Kubernetes' runtimes ignore, so a capability allows no further system call.
+The profile is Docker's default profile plus io_uring_setup, io_uring_enter and io_uring_register. \
+It omits the rules that depend on capabilities, which Kubernetes runtimes ignore, so capabilities \
+do not allow any additional system calls.
 
-Give it to Docker with --security-opt seccomp=FILE. On Kubernetes, enable the chart's seccompInstaller, or save it \
-on each node as /var/lib/kubelet/seccomp/mokv.json, and set `type: Localhost` and `localhostProfile: mokv.json`.
+Pass it to Docker with --security-opt seccomp=FILE. On Kubernetes, enable the chart's \
+seccompInstaller, or save the profile on each node as /var/lib/kubelet/seccomp/mokv.json and set \
+`type: Localhost` and `localhostProfile: mokv.json`.
 
-From Linux 6.6 and RHEL 9.3 on, the host's sysctl kernel.io_uring_disabled must also be 0. Each executor needs \
-512 KiB of locked memory, which the kernel counts per user across all containers. If the daemon's limit, often \
-8 MiB, is too low, give --ulimit memlock=-1, or set LimitMEMLOCK=infinity in the unit of Docker or containerd.";
+On Linux 6.6, RHEL 9.3 and later, the host's kernel.io_uring_disabled sysctl must also be 0. Each \
+executor needs 512 KiB of locked memory, which the kernel counts per user across all containers. \
+If the daemon's limit (often 8 MiB) is too low, pass --ulimit memlock=-1, or set \
+LimitMEMLOCK=infinity in the systemd unit of Docker or containerd.";
 
 /// Prints the profile, or installs it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct SeccompArgs {
-    /// Write the profile to this file and wait for SIGTERM; for the DaemonSet of the Helm chart
+    /// Write the profile to this file and wait for SIGTERM; used by the Helm chart's DaemonSet
     #[arg(long, value_name = "FILE")]
     install: Option<PathBuf>,
 }

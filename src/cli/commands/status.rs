@@ -34,13 +34,14 @@ const NON_VOTER: &str = "non-voter";
 const FILLING_PERCENT: u64 = 80;
 
 const STATUS_HELP: &str = "\
-Asks every endpoint, and every member those know of. Through a tunnel or port-forward, an \
-unreachable member counts as healthy if it answers the leader and has stored the committed log.
+Queries every endpoint, and every member that those endpoints know of. Through a tunnel or \
+port-forward, an unreachable member counts as healthy if it responds to the leader and has stored \
+the committed log.
 
 Output:
-  table  a line a member; one that does not answer says so, and has no endpoint if its address
-         is not confirmed after a move (the default)
-  plain  the same, tab-separated, without the header
+  table  one line per member; a member that does not respond is marked, and has no endpoint if its
+         address is unconfirmed after a move (the default)
+  plain  the same, tab-separated, without a header
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
          snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format
@@ -48,15 +49,16 @@ Output:
          slow_disk_ms and slow_link_ms are null unless the member is slow; store_format
          is null if unknown; clock_skew_ms is how far another member's clock is
          ahead (negative if behind), and null below one second; certificate_warnings is a list,
-         and absent if it is empty; lacks_inodes is true, or absent
+         omitted if empty; lacks_inodes is true or omitted
 
-Slow disks or links, clock skew, expiring certificates and waiting restored members are only warnings on stderr. The lag of each non-voter is there too.
+Slow disks or links, clock skew, expiring certificates and restored members that are still waiting \
+only cause warnings on stderr. The lag of each non-voter is also printed there.
 
-Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
-belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
-NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need. \
-The same holds while members of a cluster that --force-new-cluster has replaced keep running, \
-or a second cluster answers at the address of a seed or a member.";
+Exits with 4 if no member responds. Exits with 1 and reports the cause if a member does not \
+respond, belongs to another cluster or to none, has no leader or a different one, is not serving \
+requests, has a NOSPACE or CORRUPT alarm, or lags behind for a second (longer if members are \
+slow). It also exits with 1 if members of a cluster that was replaced with --force-new-cluster are \
+still running, or if a second cluster responds at the address of a seed or a member.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]

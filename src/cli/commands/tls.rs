@@ -30,28 +30,31 @@ const MAX_DAYS: i64 = 36_500;
 const SETTINGS_FILE: &str = "settings.yaml";
 
 const CA_HELP: &str = "\
-Writes ca.crt, ca.key and gossip.key. Anyone with ca.key can make a member, so keep it off the servers. \
-After --renew, copy ca.crt to all members and clients; their certificates stay valid.";
+Writes ca.crt, ca.key and gossip.key. Anyone who has ca.key can issue a member certificate, so do \
+not store it on the servers. After --renew, copy ca.crt to all members and clients; their \
+certificates remain valid.";
 
 const MEMBER_HELP: &str = "\
-Writes the folder DIR/NAME with tls.crt, tls.key, ca.crt, gossip.key, and settings.yaml, which has lines \
-for the member's config file. --renew replaces only tls.crt and ca.crt.";
+Writes tls.crt, tls.key, ca.crt, gossip.key and settings.yaml to the directory DIR/NAME. \
+settings.yaml contains the lines to add to the member's config file. --renew replaces only tls.crt \
+and ca.crt.";
 
 const CLIENT_HELP: &str = "\
-Writes the folder DIR/NAME with tls.crt, tls.key and ca.crt, for --cert, --key and --cacert.";
+Writes tls.crt, tls.key and ca.crt to the directory DIR/NAME, for use with --cert, --key and \
+--cacert.";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TlsCommand {
     /// Create a certificate authority (CA) and the gossip key
     #[command(after_help = CA_HELP)]
     Ca(IssueArgs),
-    /// Create the certificate, keys and settings of a member
+    /// Create the certificate, keys and settings for a member
     #[command(after_help = MEMBER_HELP)]
     Member(TlsMemberArgs),
-    /// Create the certificate and key of a client
+    /// Create the certificate and key for a client
     #[command(after_help = CLIENT_HELP)]
     Client {
-        /// The common name: a user, or a name in tls-admin-names
+        /// The common name: a user name, or a name listed in tls-admin-names
         #[arg(value_parser = parse_name)]
         name: String,
         #[command(flatten)]
@@ -61,14 +64,15 @@ pub(crate) enum TlsCommand {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct IssueArgs {
-    /// The folder of the CA
+    /// The directory of the CA
     #[arg(long, default_value = "tls")]
     #[arg(value_parser = PathBufValueParser::new().try_map(values::expand_home))]
     dir: PathBuf,
-    /// Issue the certificate again, with its names and its key
+    /// Reissue the certificate with the same names and key
     #[arg(long)]
     renew: bool,
-    /// The lifetime in days. Give a member at most 825, or macOS and iOS refuse its certificate [default: 365, and 3650 for a CA]
+    /// The validity period in days. Use at most 825 for a member, or macOS and iOS reject its
+    /// certificate [default: 365, and 3650 for a CA]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_DAYS))]
     days: Option<u32>,
 }
@@ -78,16 +82,18 @@ pub(crate) struct TlsMemberArgs {
     /// The name of the member
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Each DNS name and IP address that clients dial; peers dial the first. With --renew, they replace the old ones
+    /// All DNS names and IP addresses that clients connect to; peers use the first. With --renew,
+    /// these replace the previous hosts
     #[arg(value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
     #[arg(required_unless_present = "renew")]
     hosts: Vec<String>,
     #[command(flatten)]
     issuing: IssueArgs,
-    /// The path of the folder on the member's machine, for its settings
+    /// The directory where the files will be installed on the member's machine, used in the
+    /// generated settings
     #[arg(long, value_name = "PATH", default_value = "/etc/mokv/tls", conflicts_with = "renew")]
     install_dir: PathBuf,
-    /// The members' tls-peer-name; two clusters with one CA need two names
+    /// The members' tls-peer-name; clusters that share a CA must use different names
     #[arg(long, value_name = "NAME", default_value = PEER_NAME, conflicts_with = "renew")]
     #[arg(value_parser = |text: &str| DnsName::try_from(text).map(|_| text.to_owned()))]
     peer_name: String,

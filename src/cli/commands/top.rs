@@ -32,15 +32,18 @@ const FRAME_LINES: usize = 12;
 const MAX_CELL_CHARS: usize = 48;
 
 const HELP: &str = "\
-In a terminal, the tables follow the cluster until Ctrl-C. Otherwise the command counts for five seconds \
-and prints them once. Members count only while it runs. With access control, it needs the role root.
+On a terminal, the tables are refreshed until Ctrl-C. Otherwise, the command collects statistics \
+for five seconds and prints them once. Members collect statistics only while it runs. If \
+authentication is enabled, it requires the root role.
 
-Rates are per second, over about five seconds. TIME sums the calls' durations. A client is an IP address, user and \
-user agent, shown with its heaviest call; a prefix or key is shown with its main client. BEHIND counts the \
-revisions since a watch's first unsent event.
+Rates are per second, averaged over about five seconds. TIME is the total duration of the \
+requests. A client is identified by its IP address, user and user agent, and is shown with its \
+heaviest request; a prefix or key is shown with its main client. BEHIND is the number of revisions \
+since a watch's first unsent event.
 
-Each member tracks 1,024 clients, prefixes and keys each; with more, the rates of the light ones are too low or \
-missing. It reports 20 rows for each rate of a table, and cuts keys at 256 bytes.
+Each member tracks up to 1,024 clients, 1,024 prefixes and 1,024 keys; beyond that, the rates of \
+the least active ones are underreported or missing. It reports the top 20 rows for each rate in a \
+table, and truncates keys to 256 bytes.
 
 Output:
   table  clients, prefixes, keys and watches (the default)
@@ -50,13 +53,13 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct TopArgs {
-    /// The order of the rows; share is a row's largest share of any of the four totals
+    /// The sort order; share sorts by each row's largest share of any of the four totals
     #[arg(long, value_name = "RATE", value_enum, default_value = "share")]
     sort: TopSortKey,
-    /// Show this many rows of each table [default: 10, or what fits the terminal]
+    /// Show at most this many rows per table [default: 10, or as many as fit in the terminal]
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
-    /// Print one report, also in a terminal
+    /// Print a single report, even on a terminal
     #[arg(long)]
     once: bool,
     #[command(flatten)]

@@ -32,8 +32,8 @@ const OPERATION_FORMS: &str =
 const RANGE_FORMS: &str = "after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END";
 
 const HELP: &str = "\
-As in etcdctl, empty lines divide stdin into comparisons, operations if all are true, and operations \
-otherwise:
+As in etcdctl, stdin has three sections separated by empty lines: the comparisons, the operations \
+to run if all of them are true, and the operations to run otherwise:
 
   mod(\"stock/7\") = \"12\"          also value, version, create, lease; = != < >
 
@@ -42,7 +42,7 @@ otherwise:
 
   get stock/7
 
-Unlike etcd, mökv also has counters and keys that expire:
+Unlike etcd, mökv also supports counters and expiring keys:
 
   number(\"logins/ann\") < \"5\"     a missing key counts as 0
 
@@ -50,15 +50,16 @@ Unlike etcd, mökv also has counters and keys that expire:
   put sessions/7 ann --ttl=30m
   renew sessions/6
 
-A word is stored as written, unless it begins with a quote. Double quotes know \\n, \\t, \\\", \\\\, \
-\\xNN and the other escapes of Go; single quotes know none. A # begins a comment at the start of a \
-line, and after its last word. A part with only comments is refused if another part follows.
+A word is stored as written, unless it begins with a quote. Double quotes support \\n, \\t, \\\", \
+\\\\, \\xNN and Go's other escape sequences; single quotes support none. A # starts a comment at \
+the beginning of a line or after its last word. A section that contains only comments is rejected \
+if another section follows.
 
-Curly quotes, long dashes and invisible characters are refused where an editor has probably put \
-them. Within straight quotes they are stored as written.
+Curly quotes, long dashes and invisible characters are rejected where an editor has probably \
+inserted them. Inside straight quotes, they are stored as written.
 
 Output:
-  plain  SUCCESS or FAILURE, then a line for each operation and each key read (the default)
+  plain  SUCCESS or FAILURE, then one line per operation and per key read (the default)
   json   {\"succeeded\", \"revision\", \"results\"}
 
 Exits with 1 if a comparison is false and there are no operations for that case.";

@@ -12,16 +12,17 @@ use crate::cli::output;
 use crate::server::StoreFormat;
 
 const FINISH_HELP: &str = "\
-Raises the store to the latest format of the members' release. If that format is new, the previous release then \
-refuses their data directories. Every member must run the new release, and answer. Without this command, the leader \
-finalizes the upgrade after the members' --finish-upgrade-after.
+Upgrades the store to the latest format that the members' release supports. If that format is new, \
+the previous release can no longer open their data directories. Every member must be reachable and \
+running the new release. If you do not run this command, the leader finalizes the upgrade \
+automatically after the members' --finish-upgrade-after.
 
-Prints OK, also if no upgrade is pending.";
+Prints OK even if no upgrade is pending.";
 
 /// The commands for upgrades.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Finalize an upgrade to a new store format; this rules out a rollback
+    /// Finalize an upgrade to a new store format, after which a rollback is impossible
     #[command(after_help = FINISH_HELP)]
     Finish {
         #[command(flatten)]

@@ -13,7 +13,7 @@ use crate::server::ServerSettings;
 use crate::server::preflight::check_data_dir_is_set;
 
 const HELP: &str = "\
-Takes the same flags, variables and file as a server, and starts nothing.
+Accepts the same flags, environment variables and config file as a server, but does not start one.
 
 Output:
   table  SETTING, VALUE, SOURCE; the source is the flag, the variable, the file, or default (the default)
@@ -24,7 +24,7 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ConfigArgs {
-    /// plain, table or json; each is described below
+    /// The output format: plain, table or json (see below)
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     output: Option<OutputFormat>,
     #[command(flatten)]

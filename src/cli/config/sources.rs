@@ -32,7 +32,7 @@ pub(crate) struct ServeArgs {
 impl clap::Args for ServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
         let help = format!(
-            "Read options from this YAML file; its keys are the names of these flags [env: {CONFIG_FILE_ENV}]"
+            "Read options from this YAML file; its keys are the flag names [env: {CONFIG_FILE_ENV}]"
         );
         let file = Arg::new(CONFIG_FILE)
             .long(CONFIG_FILE)

@@ -84,123 +84,153 @@ macro_rules! settings {
 }
 
 pub(in crate::cli) const SETTINGS: &[SettingSpec] = settings! {
-    "data-dir" [Server, Etcd] => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
-        default "none; a server needs one";
-    "node-name" [Server] => server.member.node_name: text("NAME"), "Name this node", default "the host name";
+    "data-dir" [Server, Etcd] => server.data_dir: DATA_DIR,
+        "The directory for the log, snapshots and identity",
+        default "none; required";
+    "node-name" [Server] => server.member.node_name: text("NAME"), "The name of this node",
+        default "the host name";
     "bind-addr" [Server] => server.bind_addr: text("HOST:PORT"),
-        "Gossip (UDP) and peers (TCP); the host is what other members dial";
-    "rpc-port" [Server] => ports.rpc: PORT, "Port for clients";
+        "The address for gossip (UDP) and peer traffic (TCP); other members connect to this host";
+    "rpc-port" [Server] => ports.rpc: PORT, "The port for client requests";
     "advertise-rpc-addr" [Server] => server.member.advertise_rpc_addr: text("HOST:PORT"),
-        "Tell clients to dial this address, behind NAT or a port mapping",
+        "The client address to advertise, for use behind NAT or a port mapping",
         default "the host of --bind-addr, and --rpc-port";
     "start-join-addrs" [Server] => server.member.start_join_addrs: list("HOST:PORT"),
-        "Join through these members, comma separated or repeated";
-    "listen-ip" [Server] => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
+        "Join the cluster through these members; comma-separated or repeated";
+    "listen-ip" [Server] => ports.listen_ip: IP,
+        "Listen on this address; 0.0.0.0 means all IPv4 and IPv6 addresses",
         default "the addresses of --bind-addr's host";
     "bootstrap" [Server] => server.member.bootstrap: SWITCH,
-        "Create a cluster if the data directory has none, once every server in --start-join-addrs has answered that it has none";
+        "Create a cluster if the data directory contains none, once every server in \
+         --start-join-addrs has confirmed that it is not in a cluster";
     "bootstrap-expect" [Server] => server.member.bootstrap_expect: COUNT,
-        "Create a cluster once this many servers with this flag have met; 0 is never";
+        "Create a cluster once this many servers with this flag have discovered each other; 0 \
+         disables this";
     "restore-expect" [Bootstrap] => server.member.restore_expect: COUNT,
-        "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
+        "After a restore, wait for a majority of this many servers; 0 uses the value of \
+         --bootstrap-expect";
     "force-new-cluster" [Bootstrap, Etcd] => server.member.force_new_cluster: SWITCH,
-        "Create a cluster from this member's data, after the loss of a majority; acts once";
+        "Create a new cluster from this member's data after losing quorum; takes effect only once";
     "cluster-name" => server.member.cluster_name: text("NAME"),
-        "When empty or restored, ignore servers that have another name here", default "none, which matches any";
+        "While this server has no data or was just restored, ignore servers with a different \
+         cluster name",
+        default "none, which matches any name";
     "confirm-moves" => server.member.membership.confirm_moves: SWITCH,
-        "At a new address, join only through the seeds or a member that dials this server; it may be a copy";
+        "After an address change, rejoin only through the seeds or a member that connects to this \
+         server, because the data directory may be a copy";
     "confirm-joins" [Bootstrap] => server.member.membership.confirm_joins: SWITCH,
-        "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
+        "While this server has no data, join only a cluster that lists this address, or whose \
+         voters are all in --initial-cluster; enabled by default in etcd-compatible mode";
     "open-joins" => server.member.membership.open_joins: SWITCH,
-        "Admit any server although access control is on and peers have no TLS; for a peer port behind a firewall";
+        "Admit any server even if authentication is enabled and peers do not use TLS; for use when \
+         the peer port is behind a firewall";
     "dead-server-timeout-ms" => server.member.membership.dead_server_timeout_ms: MILLISECONDS,
-        "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
-    "min-voters" [Etcd] => server.member.membership.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+        "Remove a member that has been dead for this long; with 0, it is never removed, and keeps \
+         its vote even if a new server joins";
+    "min-voters" [Etcd] => server.member.membership.min_voters: COUNT,
+        "Do not remove a voter if fewer than this many would remain, unless forced";
     "non-voter" [Bootstrap] => server.member.non_voter: SWITCH,
-        "Keep all data and serve clients without a vote, as a read replica or a standby";
+        "Replicate all data and serve clients without voting, as a read replica or a standby";
     "leader-priority" => server.member.leader_priority: COUNT,
-        "Move leadership to the healthy voter with the highest of these numbers";
+        "The priority for leadership, which moves to the healthy voter with the highest value";
     "heal-timeout" [Etcd] => server.member.heal_timeout_ms: TIME_WITH_UNIT,
-        "After corruption, wait this long for a leader to allow a rebuild from peers; 0 never rebuilds";
+        "After detecting corruption, wait this long for a leader to allow a rebuild from peers; 0 \
+         disables rebuilds";
     "corrupt-check-time" => server.member.corrupt_check_ms: TIME_WITH_UNIT,
-        "Verify the files and compare the members' hashes at this interval; 0 is never";
+        "Verify the data files and compare the members' hashes at this interval; 0 disables the \
+         checks";
     "finish-upgrade-after" => server.member.finish_upgrade_after_ms: TIME_OR_NEVER,
-        "Finalize a new store format, which rules out a rollback, once all members have run it this long; 0 is \
-         at once, and never leaves it to `mokv upgrade finish`";
+        "Finalize an upgrade, after which a rollback is impossible, once all members have run the \
+         new release for this long; 0 finalizes immediately, and `never` waits for `mokv upgrade \
+         finish`";
     "max-memory-bytes" [Etcd] => server.max_memory_bytes: SIZE,
-        "Refuse puts once the process needs this much memory, such as 2Gi; 0 is \
-         75% of the memory of the container or the machine";
+        "Reject puts once the process uses this much memory, such as 2Gi; 0 means 75% of the \
+         container's or machine's memory";
     "quota-bytes" => server.member.quota_bytes: SIZE,
-        "Refuse puts that add data while live keys and values exceed this size; 0 is no limit";
+        "The storage limit: reject puts that add data while live keys and values exceed this size; \
+         0 means no limit";
     "history-bytes" => server.member.history_bytes: OPTIONAL_SIZE,
-        "Compact the store once overwritten values need this much memory",
+        "Compact the store once overwritten values use this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
-    "max-txn-ops" [Etcd] => server.max_txn_ops: COUNT, "The most operations in one list of a transaction, up to 65536";
-    "max-request-bytes" [Etcd] => server.max_request_bytes: SIZE, "The largest write of etcd's API, up to 8323072 bytes";
+    "max-txn-ops" [Etcd] => server.max_txn_ops: COUNT,
+        "The maximum number of operations in each list of a transaction, up to 65536";
+    "max-request-bytes" [Etcd] => server.max_request_bytes: SIZE,
+        "The maximum size of a write through the etcd API, up to 8323072 bytes";
     "watch-progress-notify-interval" => server.watch_progress_ms: MILLISECONDS,
-        "Interval of the progress notifications that idle watches ask for; at least 100ms";
+        "The interval between progress notifications for idle watches that request them; at least \
+         100ms";
     "grpc-keepalive-interval" => server.keepalive_interval_ms: MILLISECONDS,
-        "Ping a client of gRPC that is silent for this long; 0 never pings";
+        "Ping a gRPC client after this much inactivity; 0 disables pings";
     "grpc-keepalive-timeout" => server.keepalive_timeout_ms: MILLISECONDS,
-        "Close its connection if the ping has no answer for this long; 0 never closes";
+        "Close a gRPC connection if a ping is not answered within this time; 0 disables the \
+         timeout";
     "await-auth" => server.await_auth: SWITCH,
-        "Refuse calls for keys until access control is on, unless the store has ever had a key";
+        "Reject requests for keys until authentication is enabled, unless the store has ever \
+         contained a key";
     "auth-token" [File, Etcd] => server.jwt: TOKEN,
-        "simple, or jwt,sign-method=RS256,priv-key=FILE with the further options pub-key=FILE and ttl=5m";
+        "The type of authentication token: simple, or jwt,sign-method=RS256,priv-key=FILE with the \
+         optional settings pub-key=FILE and ttl=5m";
     "auth-token-ttl" [Etcd] => server.auth_token_ttl_s: SECONDS,
-        "Expire a token that is unused for this long; a plain number is seconds";
+        "Expire an authentication token that has not been used for this long; a plain number means \
+         seconds";
     "bcrypt-cost" [Etcd] => server.bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
     "host-whitelist" [Etcd] => server.host_whitelist: list("HOST"),
-        "Let browsers also use these names for the client port without TLS; * allows all",
+        "Additional host names that browsers may use for the client port without TLS; * allows any \
+         name",
         default "IP addresses, localhost and this server's names";
     "console" => server.console: SWITCH,
-        "Serve the console at /ui on the client port; --console=false turns it off";
-    "metrics-port" [Server] => ports.metrics: PORT, "Port for metrics over HTTP";
+        "Serve the web console at /ui on the client port; --console=false disables it";
+    "metrics-port" [Server] => ports.metrics: PORT, "The HTTP port for metrics";
     "etcd-monitoring" [Etcd] => server.etcd_monitoring: SWITCH,
-        "Add the series of etcd's dashboards and alerts to the metrics, and its fields to a log in JSON";
+        "Export the metrics that etcd's dashboards and alerts use, and add etcd's fields to JSON \
+         logs";
     "shards" [Etcd] => server.shards: COUNT_OR_AUTO,
-        "Executors, each with a thread; auto is one a core from four cores on, up to 8, and at most one for each \
-         256 MiB of the memory limit; 0 is one on each core, pinned";
-    "io" [Etcd] => server.io: choice::<IoBackend>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
-    "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
-    "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
+        "The number of executor threads; auto uses one per core if there are at least four cores, \
+         up to 8 and at most one per 256 MiB of the memory limit; 0 pins one to each core";
+    "io" [Etcd] => server.io: choice::<IoBackend>("KIND"),
+        "The I/O backend: uring, epoll, or auto, which uses io_uring if it is allowed";
+    "log-level" => server.log_level: LEVEL, "The log level: error, warn, info, debug or trace";
+    "log-format" => server.log_format: choice::<LogFormat>("FORMAT"),
+        "The log format: text or json";
     "log-keys" [Etcd] => server.log_keys: OPTIONAL_SWITCH,
-        "Let the log have the keys of slow calls, of permissions and of compacted watches",
-        default "only those of compacted watches";
+        "Include keys in log messages about slow requests, permissions and compacted watches",
+        default "only for compacted watches";
     "warning-unary-request-duration" => server.slow_call_ms: TIME_WITH_UNIT,
-        "Log calls that take longer; 0 is never";
+        "Log requests that take longer than this; 0 disables the warning";
     "warning-apply-duration" => server.slow_store_ms: TIME_WITH_UNIT,
-        "Log calls that spend longer in the store; 0 is never";
+        "Log requests that spend longer than this in the store; 0 disables the warning";
     "audit-log" [File, Etcd] => server.audit_log: path("FILE"),
-        "Append a line of JSON to this file for each write, administrative call and refusal",
+        "Append a JSON line to this file for each write, administrative request and denied request",
         default "none";
     "drain-timeout-ms" [Etcd] => server.drain_timeout_ms: MILLISECONDS,
-        "Give open calls this long to finish when stopping";
+        "During shutdown, wait this long for requests in progress to finish";
     "heartbeat-interval" => server.heartbeat_interval_ms: RAFT_TIME,
-        "Interval of the leader's heartbeats; a plain number is milliseconds";
+        "The interval between the leader's heartbeats; a plain number means milliseconds";
     "election-timeout" => server.election_timeout_ms: RAFT_TIME,
-        "Least time without heartbeats before an election; it is raised to three heartbeats, and grows \
-         by itself on a slow network";
+        "The minimum time without a heartbeat before an election starts; it is raised to at least \
+         three heartbeat intervals, and grows automatically on a slow network";
     "tls-cert-file" [Server] => ports.cert_file: path("FILE"),
-        "Use TLS, with this certificate in PEM. This file and the next three are read again when \
+        "Enable TLS with this certificate (PEM). This file and the next three are reloaded when \
          they change",
         default "none, plaintext";
-    "tls-key-file" [Server] => ports.key_file: path("FILE"), "The private key of that certificate";
+    "tls-key-file" [Server] => ports.key_file: path("FILE"),
+        "The private key of the TLS certificate";
     "tls-trusted-ca-file" [Server] => ports.trusted_ca_file: path("FILE"),
-        "The CA certificates for members and clients, in PEM";
+        "The CA certificates (PEM) used to verify members and clients";
     "tls-gossip-key-file" [Server] => ports.gossip_key_file: path("FILE"),
-        "The gossip keys, 32 bytes in base64 on each line: the first encrypts, all decrypt";
+        "A file of gossip keys, one per line, each 32 bytes in base64; the first is used to \
+         encrypt, and all are used to decrypt";
     "tls-client-cert-auth" [Server] => ports.client_cert_auth: SWITCH_OR_OPTIONAL,
-        "Refuse clients without a certificate, and let its common name be the user; optional also serves \
-         clients without one";
+        "Require a client certificate, and authenticate the client as the user in its common name; \
+         optional also accepts clients without a certificate";
     "tls-peer-name" [Server] => ports.peer_name: text("NAME"),
-        "The DNS name that every member's certificate has, and no client's";
+        "The DNS name that must be in every member's certificate, and in no client's";
     "tls-admin-names" [Server] => ports.admin_names: list("NAME"),
-        "Let only members, and clients with these common names, change the members or the leader; \
-         comma separated or repeated",
+        "Allow only members, and clients with these common names, to change the membership or the \
+         leader; comma-separated or repeated",
         default "only members";
     "tls-allow-plaintext" [Server] => ports.allow_plaintext: SWITCH,
-        "Also accept plaintext, while a running cluster changes to TLS";
+        "Also accept plaintext connections, while a running cluster is switching to TLS";
 };
 
 /// Returns whether the setting with this name has a tag.

@@ -89,85 +89,90 @@ metrics! {
 
     /// 1 for the server's current role
     mokv_raft_role: IntGaugeVec["role"],
-    /// 1 if this server knows a leader
+    /// 1 if this server knows of a leader
     mokv_raft_has_leader: IntGauge,
-    /// The present election timeout: the setting, or more on a slow or unsteady network
+    /// Current election timeout: the configured value, or higher on a slow or unstable network
     mokv_raft_election_timeout_seconds: GaugeVec[],
-    /// The longest round trip to a live peer
+    /// Longest round-trip time to a live peer
     mokv_peer_round_trip_seconds: GaugeVec[],
-    /// The least time by which a member's clock is ahead of this server's; negative if it is behind
+    /// Lower bound on how far a member's clock is ahead of this server's; negative if it is behind
     mokv_peer_clock_skew_seconds: GaugeVec["peer", "node_id"],
-    /// With TLS: the Unix time at which the `member` certificate in use, or its `ca`, expires; of several, the first
+    /// With TLS: Unix time at which the `member` certificate in use, or its `ca`, expires; the
+    /// earliest if there are several
     mokv_tls_expiry_timestamp_seconds: IntGaugeVec["certificate"],
-    /// 1 if less than a tenth of its lifetime, and less than 90 days, is left
+    /// 1 if the certificate has less than a tenth of its lifetime and less than 90 days left
     mokv_tls_expires_soon: IntGaugeVec["certificate"],
-    /// 1 if the certificate is valid for no host that the member advertises to clients
+    /// 1 if the certificate is not valid for any host that the member advertises to clients
     mokv_tls_lacks_host: IntGaugeVec[],
-    /// 1 if the member could not start again with its present certificate and key files
+    /// 1 if the member would fail to restart with its current certificate and key files
     mokv_tls_files_unusable: IntGaugeVec[],
-    /// The members of other clusters that answer at the address of a seed or a member
+    /// Number of members of other clusters that respond at the address of a seed or a member
     mokv_foreign_servers: IntGaugeVec[],
-    /// 1 if this part of the server, the disk or a link, was slow in the last 30 seconds
+    /// 1 if this part of the server (the disk or a link) was slow in the last 30 seconds
     mokv_slow: IntGaugeVec["part"],
-    /// The current term: it grows with each election
+    /// Current Raft term, which increases with each election
     mokv_raft_term: IntGaugeVec[],
-    /// The last entry of this server's log
+    /// Index of the last entry in this server's log
     mokv_raft_last_index: IntGaugeVec[],
-    /// The last entry that this server knows to be on a majority's disks
+    /// Index of the last entry that this server knows to be on disk on a majority
     mokv_raft_commit_index: IntGaugeVec[],
-    /// The last entry given to the store
+    /// Index of the last entry applied to the store
     mokv_raft_applied_index: IntGaugeVec[],
-    /// The last entry on this server's disk; on a slow one, it is below the applied index
+    /// Index of the last entry on this server's disk; trails the applied index if the disk is slow
     mokv_raft_durable_index: IntGaugeVec[],
-    /// The last entry in the newest snapshot
+    /// Index of the last entry in the newest snapshot
     mokv_raft_snapshot_index: IntGaugeVec[],
-    /// Members of the latest configuration, by whether they vote
+    /// Members in the latest configuration, by voting status
     mokv_raft_members: IntGaugeVec["kind"],
-    /// On the leader only: how many more voters may fail before writes stop; 0: none
+    /// Leader only: number of additional voters that can fail without stopping writes
     mokv_raft_failures_tolerated: IntGaugeVec[],
-    /// Elections that this server has seen, won or not: each begins a term
+    /// Elections seen by this server, successful or not; each starts a new term
     mokv_raft_elections_total: IntCounter,
-    /// Leaders that this server has learned of, itself included
+    /// Leader changes seen by this server, including its own election
     mokv_raft_leader_changes_total: IntCounter,
-    /// Writes of this server's clients that were committed
+    /// Committed writes from this server's clients
     mokv_raft_proposals_committed_total: IntCounter,
-    /// Committed writes of this server's clients that were admitted and answered in groups, which spares the first of several executors
+    /// Committed writes from this server's clients that were admitted and answered in groups, which
+    /// reduces the load on the first executor
     mokv_raft_proposals_grouped_total: IntCounter,
-    /// Writes of this server's clients that failed, or whose outcome is unknown, by reason
+    /// Writes from this server's clients that failed or have an unknown outcome, by reason
     mokv_raft_proposals_failed_total: IntCounterVec["reason"],
-    /// Linearizable reads and lists of this server's clients that were confirmed
+    /// Confirmed linearizable reads and lists from this server's clients
     mokv_raft_reads_served_total: IntCounter,
-    /// Linearizable reads and lists of this server's clients that failed, by reason
+    /// Failed linearizable reads and lists from this server's clients, by reason
     mokv_raft_reads_failed_total: IntCounterVec["reason"],
-    /// Snapshots that this server began to send to a member that was too far behind
+    /// Snapshot transfers that this server started to members that were too far behind
     mokv_raft_snapshot_sends_total: IntCounter,
-    /// On the leader only: entries of its log that the member does not have on its disk
+    /// Leader only: log entries that the member has not yet written to disk
     mokv_raft_follower_lag_entries: GaugeVec["follower", "node_id"],
-    /// On the leader only: for how long the member has not answered
+    /// Leader only: time since the member last responded
     mokv_raft_follower_contact_age_seconds: GaugeVec["follower", "node_id"],
 
-    /// Calls that have ended, by method and gRPC status code; CANCELLED: the client was gone first
+    /// Completed requests, by method and gRPC status code; CANCELLED means that the client gave up
+    /// first
     mokv_rpc_requests_total: IntCounterVec["method", "code"],
-    /// Time from the request's headers until the response was handed to HTTP/2
+    /// Time from receiving the request's headers to handing the response to HTTP/2
     mokv_rpc_request_duration_seconds: HistogramVec["method"] in CALL_BOUNDS,
-    /// Calls that have not ended
+    /// Requests in progress
     mokv_rpc_in_flight: IntGauge,
-    /// Open connections of clients
+    /// Open client connections
     mokv_rpc_connections: IntGauge,
-    /// Calls that are not gRPC, or use an unsupported method or encoding
+    /// Requests rejected because they are not gRPC, or use an unsupported method or encoding
     mokv_rpc_refused_total: IntCounter,
-    /// Calls and watches that were refused because of overload, a quota, full memory or a full disk, by cause
+    /// Requests and watches rejected because of overload, a quota, the memory limit or a full disk,
+    /// by cause
     mokv_capacity_refusals_total: IntCounterVec["cause"],
-    /// Calls that came in a pipeline; the other metrics count them under their own methods
+    /// Requests received through a pipeline; other metrics count them under their own methods
     mokv_rpc_pipelined_total: IntCounter,
 
-    /// Duration of each durable write of the log or of the vote; a client's write waits for one on a majority
+    /// Duration of each durable write of the log or the vote; a client's write waits for one on a
+    /// majority of the voters
     mokv_wal_fsync_duration_seconds: Histogram in FSYNC_BOUNDS,
-    /// Bytes written durably to the log, term and vote, with padding
+    /// Bytes written durably for the log, term and vote, including padding
     mokv_wal_written_bytes_total: IntCounter,
-    /// Disk space used by the log's segments
+    /// Disk space used by log segments
     mokv_wal_size_bytes: IntGaugeVec[],
-    /// Segments of the log
+    /// Number of log segments
     mokv_wal_segments: IntGaugeVec[],
 
     /// Duration of each snapshot of this server's own store
@@ -177,87 +182,89 @@ metrics! {
     /// Snapshots from the leader that replaced this server's store
     mokv_snapshot_installs_total: IntCounter,
 
-    /// 1 if access control is on
+    /// 1 if authentication is enabled
     mokv_auth_enabled: IntGaugeVec[],
-    /// Keys that have a value
+    /// Number of live keys
     mokv_store_keys: IntGaugeVec[],
-    /// Bytes of all keys and values, without overhead
+    /// Total size of all keys and values, excluding overhead
     mokv_store_payload_bytes: IntGaugeVec[],
-    /// Bytes that the keys with a prefix take of its quota: their own, their values, and 128 for each
+    /// Quota usage of a prefix: the size of its keys and values, plus 128 bytes per key
     mokv_prefix_size_bytes: GaugeVec["prefix"],
-    /// The quota of that prefix
+    /// Quota of a prefix
     mokv_prefix_quota_bytes: GaugeVec["prefix"],
-    /// The revision of the last change
+    /// Revision of the latest change
     mokv_store_revision: IntGaugeVec[],
-    /// The first revision that can be read
+    /// Oldest revision that can be read
     mokv_store_compacted_revision: IntGaugeVec[],
-    /// Memory that keys, overwritten values and the log need
+    /// Memory used by keys, overwritten values and the log
     mokv_store_memory_bytes: IntGauge,
-    /// Memory that counts against the limit, with buffers and fragmentation, and without the history
+    /// Memory counted against the limit, including buffers and fragmentation but excluding the
+    /// history
     mokv_store_memory_occupied_bytes: IntGauge,
-    /// The memory at which new values are refused
+    /// Memory limit at which new values are rejected
     mokv_store_memory_limit_bytes: IntGauge,
-    /// Open watches, and those of waiting reads, locks and election observers
+    /// Open watches, including those of waiting reads, locks and election observers
     mokv_watchers: IntGauge,
-    /// Watchers with events that are not sent yet
+    /// Watchers with unsent events
     mokv_watchers_behind: IntGauge,
     /// Events sent to watchers
     mokv_watch_events_total: IntCounter,
-    /// Watches that ended because their events were compacted
+    /// Watches cancelled because their events were compacted
     mokv_watches_compacted_total: IntCounter,
-    /// Leases of the cluster
+    /// Number of leases in the cluster
     mokv_leases: IntGaugeVec[],
-    /// Leases that expired, including those in the log that a start replays
+    /// Expired leases, including expirations replayed from the log at startup
     mokv_leases_expired_total: IntCounter,
-    /// 1 while the alarm CORRUPT is raised: a store is damaged, and no majority can replace it
+    /// 1 while the CORRUPT alarm is raised: a store is corrupt, and no majority can replace it
     mokv_corrupt: IntGauge,
-    /// Damaged files that this server has found while it ran
+    /// Corrupt files that this server has detected while running
     mokv_damaged_files_total: IntCounter,
-    /// Comparisons by this server, as the leader, in which the hashes of a majority agreed
+    /// Hash comparisons by this server, as the leader, in which a majority agreed
     mokv_hash_agreements_total: IntCounter,
-    /// 1 if this process has replaced damaged data by a copy from the other members
+    /// 1 if this process has replaced corrupt data with a copy from the other members
     mokv_healed: IntGauge,
     /// Size of the data directory's filesystem
     mokv_disk_size_bytes: IntGauge,
     /// Space available to this server on the data directory's filesystem
     mokv_disk_available_bytes: IntGauge,
-    /// Log lines that were dropped because stderr was closed, full or too slow
+    /// Log lines dropped because stderr was closed, full or too slow
     mokv_log_lines_dropped_total: IntCounter,
-    /// Lines of the audit log that were dropped because its file was full, too slow or out of reach
+    /// Audit log lines dropped because the file was full, too slow or inaccessible
     mokv_audit_lines_dropped_total: IntCounter,
 
-    /// Known servers, this one included, by state
+    /// Known servers, including this one, by state
     mokv_gossip_members: IntGaugeVec["state"],
-    /// Members that became suspects, by this server's probe or another member's report
+    /// Members suspected of failure, after this server's probe or another member's report
     mokv_gossip_suspicions_total: IntCounter,
     /// Members declared dead, by this server or by another member's report
     mokv_gossip_deaths_total: IntCounter,
     /// Times that this server refuted a report of its failure
     mokv_gossip_refutations_total: IntCounter,
-    /// Probes of this server without an ack, direct or indirect
+    /// Probes sent by this server that received no direct or indirect ack
     mokv_gossip_probe_failures_total: IntCounter,
     /// Datagrams sent
     mokv_gossip_packets_sent_total: IntCounter,
     /// Datagrams received
     mokv_gossip_packets_received_total: IntCounter,
-    /// Messages of another cluster, damaged, or meant for a former owner of the address
+    /// Messages rejected as corrupt, from another cluster, or meant for a previous owner of the
+    /// address
     mokv_gossip_messages_refused_total: IntCounter,
 
-    /// The version that runs, always 1
+    /// Always 1; the label contains the running version
     mokv_build_info: IntGaugeVec["version"],
-    /// Start time of the process, in Unix seconds
+    /// Start time of the process, in seconds since the Unix epoch
     process_start_time_seconds: Gauge,
-    /// CPU time used, of user and system
+    /// Total user and system CPU time
     process_cpu_seconds_total: Counter,
-    /// CPU time of each executor; one with a rate near 1 limits the server
+    /// CPU time of each executor; a rate near 1 means that the executor is a bottleneck
     mokv_executor_busy_seconds_total: CounterVec["executor"],
-    /// Memory that is resident
+    /// Resident memory size
     process_resident_memory_bytes: IntGauge,
-    /// Memory that is mapped
+    /// Virtual memory size
     process_virtual_memory_bytes: IntGauge,
     /// Open file descriptors
     process_open_fds: IntGauge,
-    /// The most file descriptors it may have
+    /// Maximum number of open file descriptors
     process_max_fds: IntGauge,
 }
 
@@ -265,58 +272,58 @@ metrics! {
     /// The series of etcd that are no [copies](super::etcd::COPIES) of others.
     EtcdMetrics {}
 
-    /// 1 if this member leads
+    /// 1 if this member is the leader
     etcd_server_is_leader: IntGauge,
-    /// 1 if this member has no vote
+    /// 1 if this member does not vote
     etcd_server_is_learner: IntGauge,
-    /// The id of this member, always 1
+    /// Always 1; the label contains the id of this member
     etcd_server_id: IntGaugeVec["server_id"],
-    /// The version of etcd's API, always 1
+    /// Always 1; the label contains the etcd API version
     etcd_server_version: IntGaugeVec["server_version"],
-    /// Writes of this server's clients that failed, or whose outcome is unknown
+    /// Writes from this server's clients that failed or have an unknown outcome
     etcd_server_proposals_failed_total: IntCounter,
-    /// Writes of this server's clients that wait for their commit
+    /// Writes from this server's clients that are waiting to be committed
     etcd_server_proposals_pending: IntGauge,
-    /// The quota, or the memory limit if that is lower
+    /// The storage limit, or the memory limit if that is lower
     etcd_server_quota_backend_bytes: IntGauge,
-    /// Requests of /health that passed
+    /// Successful requests to /health
     etcd_server_health_success: IntCounter,
-    /// Requests of /health that failed
+    /// Failed requests to /health
     etcd_server_health_failures: IntCounter,
-    /// Heartbeats that this leader sent more than an interval late
+    /// Heartbeats that this leader sent more than one interval late
     etcd_server_heartbeat_send_failures_total: IntCounter,
-    /// Puts that this member has applied, alone or in transactions
+    /// Puts applied by this member, including those in transactions
     etcd_mvcc_put_total: IntCounter,
-    /// Deletes of a key or a range that this member has applied, alone or in transactions
+    /// Deletes of a key or a range applied by this member, including those in transactions
     etcd_mvcc_delete_total: IntCounter,
-    /// Transactions that this member has applied, with more than one compare or operation
+    /// Transactions with more than one comparison or operation applied by this member
     etcd_mvcc_txn_total: IntCounter,
-    /// Reads of a key or a range that this member has served, outside transactions
+    /// Reads of a key or a range served by this member, outside transactions
     etcd_mvcc_range_total: IntCounter,
-    /// Versions of keys that were freed after a compaction
+    /// Key versions freed by compaction
     etcd_debugging_mvcc_db_compaction_keys_total: IntCounter,
-    /// Bytes written durably to the log, term and vote, with padding
+    /// Bytes written durably for the log, term and vote, including padding
     etcd_disk_wal_write_bytes_total: IntGauge,
-    /// Duration of each write of a piece of a snapshot
+    /// Duration of each write of a snapshot chunk
     etcd_disk_backend_commit_duration_seconds: Histogram in FSYNC_BOUNDS,
-    /// Bytes of the requests of clients
+    /// Bytes received in client requests
     etcd_network_client_grpc_received_bytes_total: IntCounter,
-    /// Bytes of the responses to clients
+    /// Bytes sent in responses to clients
     etcd_network_client_grpc_sent_bytes_total: IntCounter,
-    /// Bytes of the messages from a member
+    /// Bytes received from a member
     etcd_network_peer_received_bytes_total: IntCounterVec["From"],
-    /// Bytes of the messages to a member
+    /// Bytes sent to a member
     etcd_network_peer_sent_bytes_total: IntCounterVec["To"],
-    /// Messages that were dropped because the link to a member was down or full
+    /// Messages dropped because the link to a member was down or congested
     etcd_network_peer_sent_failures_total: IntCounterVec["To"],
     /// 1 if the link to a member is up
     etcd_network_active_peers: IntGaugeVec["Local", "Remote"],
-    /// Round trips of gossip's probes
+    /// Round-trip times of gossip probes
     etcd_network_peer_round_trip_time_seconds: HistogramVec["To"] in ROUND_TRIP_BOUNDS,
-    /// Calls that have begun
+    /// Requests started
     grpc_server_started_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
-    /// Messages from clients
+    /// Messages received from clients
     grpc_server_msg_received_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
-    /// Messages to clients
+    /// Messages sent to clients
     grpc_server_msg_sent_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
 }

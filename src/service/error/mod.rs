@@ -40,17 +40,18 @@ const MAX_QUOTED_BYTES: usize = 128;
 )]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum Error {
-    /// The store has refused the request.
+    /// The store rejected the request.
     #[error(transparent)]
     Store(StoreError),
     // This is `AuthError::PermissionDenied` with a text that names the user and the missing
     // permission. The text may quote a key, so only the caller receives it.
-    /// No role of the user permits the call, or the certificate names no user. The metadata
-    /// `detail` names the user and the key, and so does the message outside etcd's API.
+    /// None of the user's roles permits the request, or the certificate does not identify a user.
+    /// The `detail` metadata contains the user and the key, as does the message outside the etcd
+    /// API.
     #[error("{}", AuthError::PermissionDenied)]
     #[strum(serialize = "PERMISSION_DENIED")]
     Denied(String),
-    /// `Get` of `api.KV` found no such key.
+    /// The key requested with `Get` of `api.KV` does not exist.
     #[error("the key has no value")]
     KeyNotFound,
     /// The key is empty or too long.
@@ -59,35 +60,37 @@ pub enum Error {
     /// The value is too large.
     #[error("the value has {0} bytes; a value has at most {MAX_VALUE_BYTES}. Nothing was done")]
     ValueTooLarge(usize),
-    /// The write exceeds `max-request-bytes`. Split it.
+    /// The write exceeds `max-request-bytes`. Split it into smaller requests.
     #[error("etcdserver: request is too large")]
     RequestTooLarge,
-    /// A request to etcd's `Put` or `Txn` has a field that only `mokv.v1.KV/Txn` takes. Call that
-    /// method.
+    /// A request to etcd's `Put` or `Txn` contains a field that only `mokv.v1.KV/Txn` supports.
+    /// Call that method instead.
     #[error(
         "etcd's methods take no add, renewal or numeric comparison, and no put with ttl, \
          remaining_ttl or version; nothing was done. Call mokv.v1.KV/Txn, or /v3/mokv/txn"
     )]
     MisplacedExtension,
 
-    /// No leader answered in time. Retry. If it lasts, see `mokv status` and the runbook.
+    /// No leader responded in time. Retry. If the error persists, see `mokv status` and the
+    /// runbook.
     #[error("no leader answered in time; nothing was done. Try again shortly")]
     NoLeader,
-    /// The member knows no leader for this administrative call, or a follower got etcd's
-    /// `MoveLeader`. The metadata `leader_rpc_addr` has the leader's address, which is empty if
-    /// none is known.
+    /// The member does not know a leader for this administrative request, or etcd's `MoveLeader`
+    /// was sent to a follower. The `leader_rpc_addr` metadata contains the leader's address, or is
+    /// empty if no leader is known.
     #[error("this member does not lead; nothing was done. {}", leader_hint(.0))]
     NotLeader(String),
-    /// The member lost the majority, or fell far behind, during the write.
+    /// The member lost contact with the majority, or fell far behind, during the write.
     #[error(
         "the leader changed before the answer came; the write may or may not have been done. Read \
          the key before writing it again"
     )]
     OutcomeUnknown,
-    /// A queue or a budget is full; the metadata has the `cause`. Retry with fewer calls at once.
+    /// A queue is full or a budget is exhausted; see the `cause` metadata. Retry with fewer
+    /// concurrent requests.
     #[error("{0}; nothing was done. Send fewer at once, or try again shortly")]
     Overloaded(#[from] OverloadCause),
-    /// The leader or a majority has no disk space. Delete keys, or make room.
+    /// The leader or a majority of the members is out of disk space. Delete keys, or free up space.
     #[error(
         "disk full on the leader or on a majority of the members; nothing was done. Delete keys, \
          or make room on the disks"
@@ -98,84 +101,85 @@ pub enum Error {
         "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
     )]
     MemoryFull,
-    /// A put would take a prefix beyond its quota. The message names the prefix, and gives its
-    /// usage to a user who may read all of it. Delete keys there, or raise the quota with
-    /// `mokv quota set`; a retry alone does not help.
+    /// A put would exceed the quota of a prefix. The message contains the prefix, and also its
+    /// usage if the user can read the entire prefix. Delete keys under the prefix, or raise the
+    /// quota with `mokv quota set`; retrying alone does not help.
     #[error("prefix quota exceeded: {0}")]
     PrefixQuotaExceeded(Box<PrefixQuotaError>),
-    /// The server is stopping. Use another member.
+    /// The server is shutting down. Use another member.
     #[error("this member is shutting down; nothing was done. Ask another member")]
     ShuttingDown,
-    /// No cluster has admitted the server. Use another member.
+    /// The server has not joined a cluster. Use another member.
     #[error("this member belongs to no cluster yet; nothing was done. Ask another member")]
     NotAMember,
-    /// This member cannot serve, while others may. Use another member.
+    /// This member cannot serve requests, although others may be able to. Use another member.
     #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
     NotServing(NotReadyReason),
     // This is `NotServing` for a lost majority. Unlike that variant, it keeps its own text in
     // etcd's API.
-    /// This member reaches no majority of the voters. Use another member, or see `mokv status`.
+    /// This member cannot reach a majority of the voters. Use another member, or see `mokv status`.
     #[error(
         "this member knows no leader, and reaches no majority of the voters; nothing was done. Ask \
          another member, or see `mokv status`"
     )]
     #[strum(serialize = "NOT_SERVING")]
     NoMajority,
-    /// The store has the format of an earlier release, and no leader of this release has raised it
-    /// yet. Retry later.
+    /// The store is in the format of an earlier release, and no leader running this release has
+    /// upgraded it yet. Retry later.
     #[error(
         "the store has an old format until a leader upgrades it; nothing was done. Retry later"
     )]
     NotUpgraded,
-    /// The request needs a store format that the previous release cannot read. Run
-    /// `mokv upgrade finish`.
+    /// The request requires a store format that the previous release cannot read. Run `mokv upgrade
+    /// finish`.
     #[error(
         "this needs the latest store format, and the upgrade is not finalized; nothing was done. Run \
          `mokv upgrade finish` first"
     )]
     #[strum(serialize = "NOT_UPGRADED")]
     UnfinishedUpgrade,
-    /// A stale read reached a member that has not caught up since it started. Retry, or use another
-    /// member.
+    /// A stale read was sent to a member that has not caught up since it started. Retry, or use
+    /// another member.
     #[error(
         "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
          was read. Try again later, or ask another member"
     )]
     NotCaughtUp,
-    /// The member lacked memory for what was overwritten during the backup. Retry.
+    /// The member ran out of memory for the values that were overwritten during the backup. Retry.
     #[error(
         "too much was overwritten during the backup for the member's memory; try again, or raise \
          max-memory-bytes"
     )]
     BackupEnded,
-    /// During a large response or a hash, the member installed a snapshot, or lacked memory for
-    /// what was overwritten. Start again.
+    /// During a large response or a hash computation, the member installed a snapshot, or ran out
+    /// of memory for overwritten values. Repeat the request.
     #[error(
         "too much was overwritten during the read, or a snapshot replaced this member's data; the \
          response is incomplete. Start again"
     )]
     ReadEnded,
 
-    /// Responses of a watch or another endless stream were not read for too long. Resume it.
+    /// The client did not read the responses of a watch or another long-lived stream for too long.
+    /// Resume the stream.
     #[error("responses to this client were not read for too long; resume the stream")]
     Stalled,
-    /// A watch of a Go client has lost its permission. Create the stream's watches again; that one
-    /// is refused with the reason.
+    /// A Go client's watch has lost its permission. Recreate the stream's watches; the affected
+    /// watch is then rejected with the reason.
     #[error("permission denied for a watch of this stream; create the watches again")]
     WatchRevoked,
-    /// `RangeStream` neither sorts nor filters by revision. Use `Range`.
+    /// `RangeStream` does not support sorting, or filtering by revision. Use `Range`.
     #[error("RangeStream does not support {0}")]
     NotStreamable(&'static str),
-    /// Ask for a shorter lease.
+    /// The lease TTL is too large. Request a shorter one.
     #[error("etcdserver: too large lease TTL")]
     TtlTooLarge,
-    /// The cluster has as many leases as it may have, or keeps the last tenth for users that hold
-    /// few. Share leases among keys.
+    /// The cluster has reached its lease limit, or reserves the last 10% of it for users who hold
+    /// few leases. Share leases among keys.
     #[error("limit of {} leases reached; nothing was done. Share leases", ClientLimits::MAX_LEASES)]
     TooManyLeases,
-    /// Leases without keys take a quarter of the memory limit. With access control, only users that
-    /// hold few then get more; without it, grants fail once 3/4 of the limit is in use. Revoke the
-    /// leases that are not needed; `mokv lease list -o table` shows root whose they are.
+    /// Leases without keys occupy a quarter of the memory limit. With authentication enabled, only
+    /// users who hold few leases can create more; otherwise, grants fail once 3/4 of the limit is
+    /// in use. Revoke unused leases; `mokv lease list -o table`, run as root, shows their owners.
     #[error(
         "leases without keys take a quarter of the memory limit; nothing was done. Revoke those that \
          are not needed, or raise max-memory-bytes"
@@ -184,67 +188,68 @@ pub enum Error {
     /// The lease has too many keys to list. Read their range instead.
     #[error("the lease has too many keys to list; read their range instead")]
     TooManyLeasedKeys,
-    /// The cluster has too many leases for one response of `LeaseLeases`. List them in pages with
+    /// The cluster has too many leases for a single `LeaseLeases` response. List them in pages with
     /// `mokv.v1.Admin/Leases`.
     #[error(
         "more than {0} leases are too many to list at once; call mokv.v1.Admin/Leases for pages"
     )]
     TooManyListedLeases(usize),
-    /// `LeaseTtls` has too many ids. Split the request.
+    /// A `LeaseTtls` request contains too many ids. Split the request.
     #[error("a request may name {} leases; split it", ClientLimits::MAX_LEASE_IDS)]
     TooManyLeaseIds,
-    /// The key of a waiting `Lock` or `Campaign` was deleted, usually with its lease.
+    /// The key of a waiting `Lock` or `Campaign` request was deleted, usually because its lease
+    /// ended.
     #[error("mutex: session is expired")]
     SessionExpired,
-    /// The caller's key in the election is gone.
+    /// The caller's key in the election no longer exists.
     #[error("election: not leader")]
     NotElected,
-    /// The election has no candidate.
+    /// The election has no candidates.
     #[error("election: no leader")]
     NoElectedLeader,
-    /// The request names no leader's key.
+    /// The request does not specify the leader's key.
     #[error("\"leader\" field must be provided")]
     MissingLeaderKey,
     /// No member has this name or id. See `mokv servers`.
     #[error("the cluster has no member named {0:?}")]
     NoSuchMember(String),
-    /// A change of the members or of the leader is unsafe or impossible. The message says why.
+    /// The membership or leadership change is unsafe or impossible. The message explains why.
     #[error("{0}")]
     Refused(String),
-    /// `MoveLeader` names no voter.
+    /// The target of `MoveLeader` is not a voter.
     #[error("etcdserver: bad leader transferee")]
     BadTransferee,
-    /// The leader has refused a change of the members.
+    /// The leader rejected a membership change.
     #[error(transparent)]
     Change(#[from] MemberChangeError),
-    /// A change of the members did not finish in time. List them.
+    /// A membership change did not finish in time. List the members to see whether it took effect.
     #[error(
         "the members were not changed in time, and may still be; list them before trying again"
     )]
     ChangeUnfinished,
-    /// A removal did not finish in time. See `mokv servers`.
+    /// The removal of a member did not finish in time. See `mokv servers`.
     #[error(
         "the member was not removed in time; that takes a leader and a majority of the other \
          voters. It stays, unless its removal is under way: see `mokv servers`"
     )]
     LeaveUnfinished,
-    /// A change of the leader did not finish in time. See `mokv servers`.
+    /// A leadership transfer did not finish in time. See `mokv servers`.
     #[error(
         "the member did not take over leadership in time; see `mokv servers`, and try again or \
          name another member"
     )]
     TransferUnfinished,
-    /// The call needs the certificate of a member or of an administrator.
+    /// The request requires a member's or an administrator's certificate.
     #[error(
         "only members, and clients named in --tls-admin-names, may change the members or the \
          leader; use such a certificate"
     )]
     NotAdmin,
-    /// The client sent a password, but access control is off. Go on without a token.
+    /// The client sent a password, but authentication is disabled. Continue without a token.
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
-    /// A new cluster with `await-auth` waits for access control. Turn that on, or restore a backup
-    /// if the cluster has lost its data.
+    /// A new cluster with `await-auth` is waiting for authentication to be enabled. Enable it, or
+    /// restore a backup if the cluster has lost its data.
     #[error(
         "this cluster has never had a key, and takes none until access control is on; nothing was \
          done. If the cluster has lost its volumes, restore a backup. Otherwise run `mokv auth \
@@ -252,39 +257,42 @@ pub enum Error {
     )]
     AwaitingAuth,
 
-    /// The call's deadline passed. The outcome is `not_done` for a read, and for a write that was
-    /// not proposed yet.
+    /// The request's deadline expired. The outcome is `not_done` for a read, and for a write that
+    /// had not been proposed yet.
     #[error("the call's deadline passed; {}", deadline_hint(*.0))]
     DeadlineExceeded(WriteOutcome),
-    /// The client stopped reading a stream, which is incomplete. Start again.
+    /// The client stopped reading a stream before it was complete. Repeat the request.
     #[error(
         "the client read too slowly; the response is incomplete. Start again, and read while it \
          comes"
     )]
     Unread,
-    /// The write was executed, but the client has too many unread responses to get its result.
+    /// The write was executed, but its result was not sent because the client has too many unread
+    /// responses.
     #[error(
         "the request was executed, but too many responses wait for this client. Read them, or ask \
          for less"
     )]
     Unsent,
-    /// A large delete was executed, but its keys exceed 2 GiB, the user lost a permission
-    /// meanwhile, or their read ended. Read them at the revision before the one in the message.
+    /// A large delete was executed, but the deleted keys could not be returned: they exceed 2 GiB,
+    /// the user lost a permission in the meantime, or reading them was interrupted. Read them at
+    /// the revision before the one in the message.
     #[error(
         "the request was executed at revision {0}, but the deleted keys cannot be returned ({1}); \
          read them at the revision before it"
     )]
     PrevKvsUnsent(u64, &'static str),
-    /// The method is not served.
+    /// The server does not implement this method.
     #[error("this server has no method {0}")]
     UnknownMethod(String),
-    /// The compression is not gzip.
+    /// The request uses a compression other than gzip.
     #[error("the grpc-encoding {0:?} is not supported; use gzip or identity")]
     UnsupportedEncoding(String),
-    /// Send a smaller request.
+    /// The message is too large. Send a smaller request.
     #[error("the message has {0} bytes or more, {1} are allowed. Nothing was done")]
     MessageTooLarge(usize, usize),
-    /// The range is too large for a pipeline. Set a limit, or make the call outside the pipeline.
+    /// The range is too large for a pipeline. Set a limit, or send the request outside the
+    /// pipeline.
     #[error("a pipeline reads ranges of up to {0} bytes; set a limit, or make a unary call")]
     RangeTooLarge(usize),
     /// The request cannot be decoded.
@@ -293,11 +301,12 @@ pub enum Error {
     /// A header cannot be decoded.
     #[error("{0}")]
     MalformedHeader(String),
-    /// The client broke the gRPC protocol.
+    /// The client violated the gRPC protocol.
     #[error("{0}. Nothing was done")]
     ProtocolViolation(String),
-    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the
-    /// server. Probe a starting member over HTTP, since it keeps gRPC probes waiting.
+    /// The health service is unknown. Specify `""`, `liveness`, `readiness`, `startup`, `integrity`
+    /// or one of the server's gRPC services. Probe a starting member over HTTP, because it does not
+    /// answer gRPC probes yet.
     #[error(
         "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\", \
          \"integrity\" or a service of this server"

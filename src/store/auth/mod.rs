@@ -83,56 +83,58 @@ struct IndexedRole {
 )]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum AuthError {
-    /// Access control is on, and the call has no credentials. Or a new user has no name.
+    /// Authentication is enabled and the request has no credentials, or the name of a new user is
+    /// empty.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
-    /// The token is expired, revoked or another cluster's. Log in again, and repeat the call.
+    /// The token has expired, was revoked, or belongs to another cluster. Authenticate again and
+    /// retry the request.
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
-    /// Users or roles have changed since this JWT was issued. Log in again.
+    /// Users or roles have changed since this JWT was issued. Authenticate again.
     #[error("etcdserver: revision of auth store is old")]
     OldAuthRevision,
-    /// No role of the user permits the call.
+    /// None of the user's roles permits the request.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
-    /// The name or the password is wrong, or the user has no password.
+    /// The user name or password is wrong, or the user has no password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
-    /// Add the user `root` before `auth enable`.
+    /// Add the `root` user before running `auth enable`.
     #[error("etcdserver: root user does not exist")]
     RootUserMissing,
-    /// Grant the role `root` to the user `root` before `auth enable`.
+    /// Grant the `root` role to the `root` user before running `auth enable`.
     #[error("etcdserver: root user does not have root role")]
     RootRoleMissing,
-    /// A user has this name already.
+    /// A user with this name already exists.
     #[error("etcdserver: user name already exists")]
     UserExists,
-    /// No user has this name.
+    /// The user does not exist.
     #[error("etcdserver: user name not found")]
     UserNotFound,
-    /// A role has this name already.
+    /// A role with this name already exists.
     #[error("etcdserver: role name already exists")]
     RoleExists,
-    /// No role has this name.
+    /// The role does not exist.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
-    /// The request lacks the role's name.
+    /// The request does not specify a role name.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
     /// The user does not have this role.
     #[error("etcdserver: role is not granted to the user")]
     RoleNotGranted,
-    /// The request lacks the permission.
+    /// The request does not specify a permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
-    /// The role has no such permission. A permission is named by its exact range.
+    /// The role does not have this permission. A permission is identified by its exact range.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// The range of a permission is empty, or the change would remove root or its role while access
-    /// control is on.
+    /// The permission's range is empty, or the change would remove the `root` user or its role
+    /// while authentication is enabled.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthManagement,
-    /// The name of a user or a role is too long.
+    /// The user name or role name is too long.
     #[error("the name of a user or a role has at most {MAX_NAME_BYTES} bytes")]
     LongName,
     /// The key or the range end of a permission is too long.
@@ -141,16 +143,16 @@ pub enum AuthError {
     /// The password is too long.
     #[error("bcrypt: password length exceeds 72 bytes")]
     LongPassword,
-    /// `hashedPassword` is no bcrypt hash in base64.
+    /// `hashedPassword` is not a base64-encoded bcrypt hash.
     #[error("the hashed password is not a bcrypt hash in base64")]
     InvalidPasswordHash,
-    /// The user has too many roles. Merge some.
+    /// The user has too many roles. Merge some of them.
     #[error("a user has at most {MAX_USER_ROLES} roles; merge some")]
     TooManyRoles,
-    /// The role has too many permissions. Grant prefixes instead of keys.
+    /// The role has too many permissions. Grant access to prefixes instead of individual keys.
     #[error("the permissions of a role take at most 1 MiB; grant prefixes, or use several roles")]
     TooManyPermissions,
-    /// All users and roles take too much room. Delete some.
+    /// The total size of all users and roles has reached its limit. Delete some of them.
     #[error("all users and roles take at most 32 MiB; delete some")]
     TooManyUsers,
 }

@@ -44,7 +44,7 @@ def main() -> None:
         cluster.launch()
         put(NAMES[:1], "early")
         for process in ("pull", "watch"):
-            wait_for(process, "the cluster has gone back")
+            wait_for(process, "rolled back: it is at revision")
         if pull_once("once") != 1 or values("once") + values("followed") != ["old"] * 2 * len(NAMES):
             raise Failed("a pull has followed the empty etcd")
         if "DELETE" in box.log("watch").read_text():
@@ -54,7 +54,7 @@ def main() -> None:
         # The restarted pull finds neither a lower revision nor another id.
         put(["w", "x", "y", "z"], "early")
         box.start("restarted", [*mokv, "pull", "app", "stopped", "--watch"])
-        wait_for("restarted", "the cluster has gone back")
+        wait_for("restarted", "rolled back: it is at revision")
         wait_for("watch", "app/z")
 
         put(NAMES, "new")

@@ -80,7 +80,7 @@ async fn copies_keep_their_state_until_half_of_the_keys_are_back() {
     set_all(&client, "a", "early").await;
     until_cached(&cache, 4, true).await;
     for log in ["log", "watched"] {
-        work_dir.until_has(log, "the cluster has gone back").await;
+        work_dir.until_has(log, "rolled back: it is at revision").await;
     }
 
     // The copies keep their old state even after the revision has risen and the history is
@@ -105,7 +105,7 @@ async fn copies_keep_their_state_until_half_of_the_keys_are_back() {
     work_dir.until_has("out/b", "new").await;
     work_dir.until_has("watched", "DELETE\tapp/d").await;
     assert_eq!(work_dir.list("out"), "a b");
-    assert_eq!(work_dir.read("watched").matches("gone back").count(), 1);
+    assert_eq!(work_dir.read("watched").matches("rolled back: it is at revision").count(), 1);
 }
 
 #[tokio::test]
@@ -331,7 +331,7 @@ async fn a_restarted_pull_takes_deletes_a_compaction_and_a_restore() {
         }
 
         let log = watch_until(&work_dir, "", "switched").await;
-        assert!(!log.contains("gone back"), "{event}: {log}");
+        assert!(!log.contains("rolled back: it is at revision"), "{event}: {log}");
         assert_eq!(work_dir.list("out"), "a", "{event}");
     }
 }
@@ -345,7 +345,7 @@ async fn a_pull_forgets_a_detected_loss_if_the_same_keys_come_back() {
     work_dir.until_has("log", "switched").await;
 
     let client = wipe(&mut cluster).await;
-    work_dir.until_has("log", "gone back").await;
+    work_dir.until_has("log", "rolled back: it is at revision").await;
     work_dir.run("push out app").await.ok();
     work_dir.until_has("log", "up to date").await;
     pull.kill();

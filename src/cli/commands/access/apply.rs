@@ -45,23 +45,24 @@ Example:
   quotas:
     app/: 500Mi
 
-While access control is off, the file must have `enabled`: true turns it on, and false leaves all keys open. \
-A file with only quotas needs none.
+While authentication is disabled, the file must specify `enabled`: true enables it, and false \
+leaves all keys unprotected. A file that contains only quotas does not need this field.
 
-Checks the whole file first, grants before it revokes, and removes no user, role or quota. An interrupted run can \
-be repeated. Without an administrator's --user or certificate, it logs in as one from the file. \
-docs/security.md lists all fields.
+Validates the entire file first, grants permissions before it revokes any, and never deletes a \
+user, role or quota. An interrupted run can safely be repeated. Without an administrator's --user \
+or certificate, the command authenticates as an administrator from the file. See docs/security.md \
+for all fields.
 
 Output:
-  plain  a line for each change, or `nothing to change` (the default)
-  json   a line {\"change\"} for each change";
+  plain  one line per change, or `nothing to change` (the default)
+  json   one line per change: {\"change\"}";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ApplyArgs {
-    /// The users, roles and quotas, in YAML
+    /// A YAML file of users, roles and quotas
     file: PathBuf,
-    /// Print the changes, and make none
+    /// Print the changes without applying them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -20,35 +20,35 @@ use crate::cli::quoting::display_name;
 use crate::server::ROOT;
 
 const PASSWORD_HELP: &str = "\
-Without a given password, asks twice at the terminal, or reads a line from standard input if that is no \
-terminal. --password and --password-file are those of the caller.";
+If no password is specified, prompts for it twice, or reads one line from stdin if stdin is not a \
+terminal. --password and --password-file specify the password of the user who runs the command.";
 
 const NAMES_HELP: &str = "\
 Output:
-  plain  a name a line (the default)
+  plain  one name per line (the default)
   table  the same, with a header
   json   a list of names";
 
 const PERMISSIONS_HELP: &str = "\
-Output of permissions:
-  table  the role, the access and the keys (the default)
-  plain  the same, tab-separated, without header
+Output for permissions:
+  table  the role, the permission type and the keys (the default)
+  plain  the same, tab-separated, without a header
   json   a list of {\"role\", \"access\", \"key\", \"key_encoding\", \"range_end\", \"range_end_encoding\"}";
 
 const STATUS_HELP: &str = "\
 Output:
-  plain  etcdctl's lines (the default)
-  json   {\"enabled\", \"revision\"}; the revision counts the changes of users and roles";
+  plain  the same lines as etcdctl (the default)
+  json   {\"enabled\", \"revision\"}; the revision counts changes to users and roles";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum UserCommand {
     /// Add a user
     #[command(after_help = PASSWORD_HELP)]
     Add {
-        /// The new user. With one of the flags for its password, NAME may have a colon
+        /// The name of the new user; NAME may contain a colon if a password flag is used
         #[arg(value_name = "NAME[:PASSWORD]")]
         name: SecretText,
-        /// The user only has a certificate, and can never get a password
+        /// Create a user who authenticates only with a certificate, and can never have a password
         #[arg(long, conflicts_with_all = ["new_user_password", "new_password_file"])]
         no_password: bool,
         #[command(flatten)]
@@ -56,21 +56,21 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Remove a user
+    /// Delete a user
     Delete(NamedArgs),
     /// Print the roles of a user
     #[command(after_help = format!("{NAMES_HELP}\n\n{PERMISSIONS_HELP}"))]
     Get {
-        /// Print the permissions of these roles
+        /// Print the permissions of the user's roles
         #[arg(long)]
         detail: bool,
         #[command(flatten)]
         named: NamedArgs,
     },
-    /// Print the names of all users
+    /// List all users
     #[command(after_help = NAMES_HELP)]
     List(ClientArgs),
-    /// Change the password of a user, and revoke its tokens
+    /// Change a user's password and revoke the user's tokens
     #[command(after_help = PASSWORD_HELP)]
     Passwd {
         #[command(flatten)]
@@ -78,9 +78,9 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         named: NamedArgs,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     GrantRole(UserRoleArgs),
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole(UserRoleArgs),
 }
 
@@ -88,19 +88,19 @@ pub(crate) enum UserCommand {
 pub(crate) enum RoleCommand {
     /// Add a role
     Add(NamedArgs),
-    /// Remove a role, also from its users
+    /// Delete a role and revoke it from all users
     Delete(NamedArgs),
     /// Print the permissions of a role
     #[command(after_help = PERMISSIONS_HELP)]
     Get(NamedArgs),
-    /// Print the names of all roles
+    /// List all roles
     #[command(after_help = NAMES_HELP)]
     List(ClientArgs),
-    /// Let a role read or write keys
+    /// Grant a role permission to read or write keys
     GrantPermission {
         /// The name of the role
         role: String,
-        /// read, write or readwrite
+        /// The permission type: read, write or readwrite
         #[arg(ignore_case = true, hide_possible_values = true)]
         access: PermissionAccess,
         #[command(flatten)]
@@ -108,7 +108,7 @@ pub(crate) enum RoleCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Take a permission from a role; name its keys as they were granted
+    /// Revoke a permission from a role; specify the keys exactly as they were granted
     RevokePermission {
         /// The name of the role
         role: String,
@@ -121,20 +121,21 @@ pub(crate) enum RoleCommand {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Make the users and roles that a file names match it
+    /// Create or update users and roles to match a file
     Apply(ApplyArgs),
-    /// Turn access control on; the user root must exist, and gets the role root
+    /// Enable authentication and access control; the root user must exist, and is granted the root
+    /// role
     Enable(ClientArgs),
-    /// Turn access control off; users and roles stay
+    /// Disable authentication and access control; users and roles are kept
     Disable(ClientArgs),
-    /// Print whether access control is on
+    /// Print whether authentication is enabled
     #[command(after_help = STATUS_HELP)]
     Status(ClientArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct NamedArgs {
-    /// Its name
+    /// The name of the user or role
     name: String,
     #[command(flatten)]
     client: ClientArgs,
@@ -144,7 +145,7 @@ pub(crate) struct NamedArgs {
 pub(crate) struct UserRoleArgs {
     /// The name of the user
     name: String,
-    /// The name of the role; root may do everything
+    /// The name of the role; the root role has all permissions
     role: String,
     #[command(flatten)]
     client: ClientArgs,
@@ -152,13 +153,13 @@ pub(crate) struct UserRoleArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct NewPasswordArgs {
-    /// A file with the new password on one line
+    /// Read the new password from this one-line file
     #[arg(long, value_name = "FILE", conflicts_with = "new_user_password")]
     new_password_file: Option<PathBuf>,
-    /// The new password. Others on this machine can see flags
+    /// The new password. Flags are visible to other users of this machine
     #[arg(long, value_name = "PASSWORD", allow_hyphen_values = true)]
     new_user_password: Option<SecretText>,
-    /// With false, read standard input even at a terminal
+    /// If false, read the password from stdin instead of prompting, even on a terminal
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value_t = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     interactive: bool,
@@ -166,21 +167,21 @@ pub(crate) struct NewPasswordArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PermissionRangeArgs {
-    /// The key, or the first of a range
+    /// The key, or the first key of a range
     #[arg(required_unless_present = "all")]
     key: Option<String>,
-    /// All keys from KEY to just before END
+    /// The end of the range, exclusive
     #[arg(group = "extent")]
     end: Option<String>,
-    /// All keys that begin with KEY
+    /// Apply to all keys that begin with KEY
     #[arg(long, group = "extent")]
     #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prefix: Option<bool>,
-    /// All keys from KEY on
+    /// Apply to all keys greater than or equal to KEY
     #[arg(long, group = "extent")]
     #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     from_key: Option<bool>,
-    /// All keys of the cluster
+    /// Apply to all keys in the cluster
     #[arg(long, group = "extent", conflicts_with = "key")]
     all: bool,
 }

@@ -27,11 +27,11 @@ const MAX_FILL_BYTES: u64 = 8 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum BenchWorkload {
-    /// Only puts
+    /// Puts only
     Put,
-    /// Only gets
+    /// Gets only
     Get,
-    /// As many gets as puts
+    /// Equal numbers of gets and puts
     Mixed,
 }
 

@@ -24,12 +24,13 @@ use crate::cli::output::{OutputFormat, print_rows};
 use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
 
 const HELP: &str = "\
-It writes only below a new prefix, and removes that at the end and on Ctrl-C. It stays within half of \
-the free memory, disk and quota; etcd tells only its quota. It never compacts: its writes stay in the \
-history, and may push older history out. On a cluster that has keys, it asks first.
+The benchmark writes only under a new prefix, which it deletes when it finishes or on Ctrl-C. It \
+uses at most half of the free memory, disk space and quota; etcd reports only its backend quota. \
+It never compacts, so its writes remain in the history and may displace older history. If the \
+cluster contains keys, it asks for confirmation first.
 
-Gets are linearizable, and puts are durable on a majority. With --rate, the latency of a late call \
-counts from its planned time.
+Gets are linearizable, and puts are durable on a majority. With --rate, the latency of a delayed \
+request is measured from its scheduled time.
 
 Output:
   table  CALLS, ERRORS, CALLS/S, P50, P90, P99, P99.9, MAX (the default)
@@ -37,7 +38,8 @@ Output:
   json   {\"workload\", \"calls\", \"errors\", \"seconds\", \"calls_per_second\", \"p50_ms\", \"p90_ms\", \
 \"p99_ms\", \"p999_ms\", \"max_ms\", \"stopped_by\"}
 
-`calls` includes the failed ones; the other figures do not. Exits with 1 if a call has failed, or none was made.";
+`calls` includes failed requests; the other figures do not. Exits with 1 if any request failed, or \
+if none was sent.";
 
 /// How often progress is printed and the cluster's free space is checked.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -51,33 +53,34 @@ const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct BenchArgs {
-    /// The calls to make
+    /// The type of requests to send
     workload: BenchWorkload,
-    /// The number of calls in flight
+    /// The number of concurrent requests
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..=100_000))]
     concurrency: u64,
-    /// The length of the measurement
+    /// The duration of the benchmark
     #[arg(long, default_value = "10s", value_parser = parse_run_time)]
     duration: Duration,
-    /// The number of keys, among which each call chooses at random
+    /// The number of keys; each request picks one at random
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
-    /// The size of a value, up to 1MiB
+    /// The size of each value, up to 1MiB
     #[arg(long, value_name = "SIZE", default_value = "64", value_parser = parse_value_size)]
     value_size: usize,
-    /// The calls a second [default: as many as possible]
+    /// The number of requests per second [default: as many as possible]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// The threads of this program, each with its own connections [default: half of the cores, up to 8]
+    /// The number of client threads, each with its own connections [default: half of the cores, up
+    /// to 8]
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=256))]
     threads: Option<u64>,
-    /// The start of the new prefix, for a user who may write only some keys
+    /// Create the benchmark's keys under this prefix, for a user who can write only certain keys
     #[arg(long, default_value = "mokv-bench/")]
     prefix: String,
-    /// The quota of an etcd before 3.6, which does not tell it [default: 2GiB]
+    /// The backend quota of etcd before 3.6, which does not report it [default: 2GiB]
     #[arg(long, value_name = "SIZE", value_parser = values::size)]
     quota: Option<usize>,
-    /// Do not ask, even if the cluster has keys
+    /// Do not ask for confirmation, even if the cluster contains keys
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

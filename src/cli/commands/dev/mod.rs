@@ -51,44 +51,49 @@ const READY_TIMEOUT: Duration = Duration::from_mins(1);
 const EVENT_QUEUE_CAPACITY: usize = 64;
 
 const HELP: &str = "\
-Node N serves clients and metrics at their base ports + 10 * (N - 1), and peers one above its client port. \
-By default, commands find node 1 without --endpoints.
+Node N serves clients and metrics at the respective base port + 10 * (N - 1), and peers at its \
+client port + 1. With the default ports, commands connect to node 1 without --endpoints.
 
-Ctrl-C stops the cluster and keeps its data; delete the data directory to begin anew. \
-A second Ctrl-C kills it.
+Ctrl-C stops the cluster and keeps its data, and a second Ctrl-C kills it. To start from scratch, \
+delete the data directory.
 
-With COMMAND, starts one node on free ports and in a temporary directory, runs COMMAND without a shell, and \
-exits with its code. COMMAND gets the cluster in MOKV_ENDPOINTS and ETCDCTL_ENDPOINTS, and inherits no user or \
-certificate of another one. It has the terminal to itself, gets Ctrl-C and other signals, and calls 127.0.0.1 without \
-a proxy. The cluster, its data and all processes of COMMAND end with it, even after `kill -9` of `mokv dev`.
+With COMMAND, starts one node on free ports in a temporary directory, runs COMMAND without a \
+shell, and exits with its exit code. COMMAND receives the cluster's address in MOKV_ENDPOINTS and \
+ETCDCTL_ENDPOINTS, and does not inherit another cluster's user or certificates. It has exclusive \
+use of the terminal, receives Ctrl-C and other signals, and bypasses any proxy for 127.0.0.1. When \
+COMMAND exits, or even if `mokv dev` is killed with `kill -9`, the cluster and all of COMMAND's \
+processes are stopped and the data is deleted.
 
-All nodes get the server's options, from flags, variables or --config-file. Those for a server's name, addresses, \
-TLS and joining are refused as flags. From the other sources they are named and left out, and so are data-dir, \
-audit-log and auth-token.";
+Server options from flags, environment variables or --config-file apply to all nodes. Options that \
+set a server's name, addresses, TLS or joining are rejected as flags. In the environment or the \
+config file, they are reported and ignored, as are data-dir, audit-log and auth-token.";
 
 /// Runs a local cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct DevArgs {
-    /// A program and its arguments, after two dashes
+    /// The command to run and its arguments, after `--`
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// The number of members [default: 3, or 1 with COMMAND; more if the directory has the data of more]
+    /// The number of members [default: 3, or 1 with COMMAND; more if the directory contains data
+    /// for more members]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u16>,
-    /// Keep data and logs here [default: mokv/dev in the user's data directory; with COMMAND, keep none]
+    /// The directory for data and logs [default: mokv/dev in the user's data directory; a temporary
+    /// one with COMMAND]
     #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::dev_dir())]
     data_dir: Option<PathBuf>,
-    /// The client port of node 1; 0 takes free ports [default: 8400, or 0 with COMMAND]
+    /// The client port of node 1; 0 picks free ports [default: 8400, or 0 with COMMAND]
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// The metrics port of node 1; 0 takes free ports [default: 4000, or 0 with free client ports or COMMAND]
+    /// The metrics port of node 1; 0 picks free ports [default: 4000, or 0 with free client ports
+    /// or COMMAND]
     #[arg(long, value_name = "PORT")]
     metrics_base_port: Option<u16>,
-    /// Use TLS, with certificates that it makes itself
+    /// Use TLS with automatically generated certificates
     #[arg(long)]
     tls: bool,
-    /// Run the cluster of a command: print its endpoints, and end with stdin
+    /// Run the cluster for COMMAND: print its endpoints, and stop when stdin is closed
     #[arg(long, hide = true, conflicts_with = "command")]
     keeper: bool,
     #[command(flatten)]

@@ -33,19 +33,24 @@ pub(crate) use import::{ImportArgs, import};
 use old_file::{ExportOrigin, ExportedKeyHashes};
 
 const EXPORT_HELP: &str = "\
-Writes the keys of one revision, a line each, whatever --output says:
+Writes the keys at a single revision, one per line, regardless of --output:
 
   {\"key\":\"greeting\",\"value\":\"hello\",\"encoding\":\"utf8\",\"revision\":2}
 
-A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"base64\". \
-A key with a lease also has \"lease\", its id, and \"ttl\", the seconds that it has left; 0 if it has ended since. \
-A key with a TTL of its own also has \"key_ttl\", the seconds that a renewal gives it. \
-The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
-If it lacks over half of the keys in FILE, it first renames FILE, and warns. The new name is FILE.kept-N if the \
-cluster has gone back or --prefix excludes those keys, and otherwise FILE.previous, which is replaced each time. \
-`mokv snapshot save` also keeps history and revisions.
+A value that is not UTF-8 is encoded as base64; a key that is not UTF-8 is marked with \
+\"key_encoding\":\"base64\". A key with a lease also has \"lease\" (the lease id) and \"ttl\" (the \
+remaining seconds, or 0 if the lease has since ended). A key with its own TTL also has \
+\"key_ttl\", the TTL in seconds after a renewal. To keep history and revisions as well, use `mokv \
+snapshot save`.
 
-With --from, reads no cluster, and writes the same lines. A lease then has the time that a restore would give it:
+The export fails if the revision is compacted before it finishes, and FILE is replaced only by a \
+complete export. If more than half of the keys in FILE are missing from the new export, the \
+command first renames FILE and prints a warning. The new name is FILE.kept-N if the cluster was \
+rolled back or --prefix excludes those keys. Otherwise it is FILE.previous, which is replaced each \
+time.
+
+With --from, writes the same format without contacting a cluster. Each lease then has the \
+remaining time that it would have after a restore:
 
   mokv export team.jsonl --prefix team/ --from s3://backups/shop --at '1h ago'";
 
@@ -56,18 +61,19 @@ pub(crate) struct ExportArgs {
     /// The file to write, or - for stdout
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Only keys with this prefix
+    /// Include only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Export this revision, unless compacted
+    /// Export the keys at this revision, which must not be compacted
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
-    /// Export this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago [default: the latest]
+    /// Export the keys at this revision or, from an archive, at this time: 2026-12-27 14:05, 20m
+    /// ago [default: the latest]
     #[arg(long, value_name = "TIME|REVISION", value_parser = parse_restore_point, conflicts_with = "revision")]
     at: Option<RestorePoint>,
     #[command(flatten)]
     state: PointInTimeSourceArgs,
-    /// Leave out keys with a lease, such as locks
+    /// Skip keys that have a lease, such as locks
     #[arg(long)]
     skip_leased: bool,
     #[command(flatten)]

@@ -221,7 +221,7 @@ impl OldExportComparison {
 
         match origin {
             ExportOrigin::Cluster(connector) if self.detect_rollback(connector) => {
-                Some("the cluster has gone back; check that it has its data".to_owned())
+                Some("the cluster was rolled back; check that it has its data".to_owned())
             }
             ExportOrigin::Backup(last) if *last < self.max_revision => Some(format!(
                 "it has revision {}, and the source ends at {last}",

@@ -61,19 +61,22 @@ const DEFAULT_MODE: u32 = 0o600;
 const LEASED_REASON: &str = "it now has a lease";
 
 const HELP: &str = "\
-Writes the keys of one revision as files. DIR must be missing, empty, or from an earlier pull. It becomes \
-a link that is switched atomically, and only if something differs. The files stay while the cluster is \
-away, the prefix is empty, or the cluster has gone back and lacks most of their keys; without --watch, \
-these are failures. A restart of the pull keeps them too.
+Writes the keys at a single revision as files. DIR must not exist, be empty, or come from an \
+earlier pull. It becomes a symbolic link that is switched atomically, and only when something has \
+changed. The existing files are kept if the cluster is unreachable, if the prefix is empty, or if \
+the cluster was rolled back and most of their keys are missing; without --watch, the pull fails in \
+these cases. The files are also kept when the pull restarts.
 
-Leaves out keys with a lease, and keys that end in a slash. Skips a key with a warning if it is no safe \
-relative path, or also a folder; without --watch, the pull then writes the other files, and exits with 1.
+Keys that have a lease or end in a slash are ignored. A key that is not a safe relative path, or \
+that is also a directory, is skipped with a warning; without --watch, the pull then writes the \
+other files and exits with 1.
 
-COMMAND runs after each switch, without a shell, and gets the client options as under `mokv lock`. If it \
-fails, the pull exits with its code, and the next pull runs it again. --watch repeats it instead, after 1 to 30 s. \
-The pull waits for COMMAND without a limit, and warns after 30 s.
+COMMAND runs without a shell after each switch, and inherits the client options as with `mokv \
+lock`. If it fails, the pull exits with the same code, and the next pull runs it again. With \
+--watch, it is retried after 1 to 30 s instead. The pull waits for COMMAND indefinitely, and \
+prints a warning after 30 s.
 
-Output, a line a switch:
+Output, one line per switch:
   plain  only a message on stderr (the default)
   json   {\"revision\", \"files\"}";
 
@@ -81,24 +84,25 @@ Output, a line a switch:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct PullArgs {
-    /// The start of the keys; it gets a trailing slash
+    /// The key prefix; a trailing slash is added if missing
     #[arg(value_parser = DirPrefix::parse)]
     prefix: DirPrefix,
     /// The directory to write
     dir: PathBuf,
-    /// A program and its arguments, after two dashes
+    /// The command to run and its arguments, after `--`
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// Follow the changes, through any outage
+    /// Keep the files up to date, and continue after any outage
     #[arg(long)]
     watch: bool,
-    /// The permissions of the files; their readers may also enter the folders
+    /// The file permissions; users who can read the files can also enter the directories
     #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = parse_mode)]
     mode: u32,
-    /// Replace the files even if the cluster has gone back, or PREFIX is a parent of the last pull's
+    /// Replace the files even if the cluster was rolled back, or if PREFIX is a parent of the
+    /// previous pull's prefix
     #[arg(long)]
     force: bool,
-    /// Exit with 0 even if a key cannot become a file
+    /// Exit with 0 even if a key cannot be written as a file
     #[arg(long)]
     allow_skipped: bool,
     #[command(flatten)]

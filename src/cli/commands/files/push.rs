@@ -61,20 +61,24 @@ use crate::cli::quoting::{SuggestedCommand, display_name};
 use crate::server::MAX_TXN_BYTES;
 
 const HELP: &str = "\
-A file's path below DIR is its key below PREFIX, and its bytes are the value. Writes only the differences, \
-in one transaction. With the servers' default limits, that holds about 900 changes and 1.5 MiB; a larger \
-push is refused before any write, unless --split is given. Two pushes at once end as if they had run in turn.
+Each file's path under DIR becomes a key under PREFIX, and its contents become the value. Only the \
+differences are written, in one transaction. With the default server limits, a transaction holds \
+about 900 changes and 1.5 MiB; a larger push fails before writing anything, unless you pass \
+--split. Concurrent pushes have the same result as if they had run one after the other.
 
-Skips hidden files and folders. A link out of DIR or to a hidden file is an error, and so is a file whose key has a lease. \
---prune keeps keys with a lease, and those that no push could have written. After a prune that has deleted keys, \
-stderr has the `mokv undo` command that reverts the push until the history is compacted. After --split or a lost \
-answer, that command also reverts what other clients wrote below PREFIX meanwhile, so read its list.
+Hidden files and directories are skipped. A link that points outside DIR or to a hidden file is an \
+error, as is a file whose key has a lease. --prune keeps keys that have a lease, and keys that a \
+push could not have written. If it deletes keys, the push prints a `mokv undo` command on stderr, \
+which can revert the push until the history is compacted. After --split or a lost response, that \
+command also reverts concurrent writes by other clients under PREFIX, so review its list of \
+changes.
 
-A prune of more than half of the keys, or of keys below an empty folder, needs a --max-delete that covers it. \
-One key can always be pruned, and keys with a lease do not count. A folder with a hidden file such as .gitkeep is not empty.
+Pruning more than half of the keys, or keys under an empty directory, requires a sufficient \
+--max-delete. A single key can always be pruned, and keys with a lease are not counted. A \
+directory that contains a hidden file such as .gitkeep is not considered empty.
 
-Output, a line a change:
-  plain  create, update or delete, and the key, between tabs (the default)
+Output, one line per change:
+  plain  create, update or delete, and the key, tab-separated (the default)
   table  CHANGE, KEY
   json   {\"changes\": [{\"change\", \"key\", \"key_encoding\"}], \"dry_run\"}";
 
@@ -84,19 +88,21 @@ Output, a line a change:
 pub(crate) struct PushArgs {
     /// The directory to read
     dir: PathBuf,
-    /// The start of the keys; it gets a trailing slash
+    /// The key prefix; a trailing slash is added if missing
     #[arg(value_parser = DirPrefix::parse)]
     prefix: DirPrefix,
-    /// Also delete the keys without a file; refused if DIR has no files
+    /// Also delete keys that have no matching file; fails if DIR contains no files
     #[arg(long)]
     prune: bool,
-    /// Let --prune delete up to N keys; a larger one fails before any write, also in a dry run
+    /// Allow --prune to delete up to N keys; a larger prune fails before writing anything, even in
+    /// a dry run
     #[arg(long, value_name = "N")]
     max_delete: Option<usize>,
-    /// Print the changes, and write nothing
+    /// Print the changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Use several transactions if one is too small, and delete last unless a quota is full; readers may see a part
+    /// Use several transactions if the changes do not fit in one, with deletes last unless a quota
+    /// is full; readers may see a partial update
     #[arg(long)]
     split: bool,
     #[command(flatten)]

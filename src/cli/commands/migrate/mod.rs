@@ -51,17 +51,17 @@ Writes resume when a majority runs mokv.";
 /// The commands for a migration from etcd.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MigrateCommand {
-    /// Check that the members and the data of etcd can be migrated; changes nothing
+    /// Check that an etcd cluster's members and data can be migrated, without changing anything
     Check(ClientArgs),
-    /// Check, and stop all writes to etcd, so that mokv can start on its data directories
+    /// Run the check, then stop all writes to etcd so that mokv can start on its data directories
     Freeze {
-        /// Do not ask on a terminal
+        /// Do not ask for confirmation on a terminal
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Abort a migration: let etcd accept writes again
+    /// Abort a migration, so that etcd accepts writes again
     Thaw(ClientArgs),
 }
 

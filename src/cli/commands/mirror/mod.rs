@@ -31,39 +31,43 @@ use machine::settings::{CHECKPOINT_PREFIX, ExistingKeyArgs, MirrorPrefixes, Mirr
 use preflight::MirrorPreflight;
 
 const HELP: &str = "\
-Copies the keys from etcd or mökv into the mökv cluster of --endpoints, says when it has caught up, and follows them. \
-At SIGINT or SIGTERM it writes all changes up to that moment, compares both sides, and exits with 0 if its copy is exact. \
-docs/migrate.md has the steps of a move.
+Copies keys from etcd or mökv into the mökv cluster at --endpoints, reports when it has caught up, \
+and then keeps copying changes. On SIGINT or SIGTERM, it writes all changes up to that moment, \
+compares the two clusters, and exits with 0 if the copy is exact. See docs/migrate.md for the \
+steps to move an application.
 
   mokv mirror shop/ --from etcd-1:2379 --endpoints mokv-1:8400
 
-Keys keep their versions, and the candidates of locks and elections their order. Keys get new revisions and new leases, \
-which the mirror renews until the source deletes the keys. Once it has caught up, a transaction of the source stays whole, \
-up to 500 keys and 1 MiB.
+Key versions and the order of lock and election candidates are preserved. Keys get new revisions \
+and new leases, which the mirror renews until the source deletes the keys. Once the mirror has \
+caught up, each source transaction of up to 500 keys and 1 MiB is applied atomically.
 
-The mirror overwrites and deletes only what it has written itself. It leaves a key alone that another client has changed \
-in the target; if a put was left out for that, it names the key, and exits with 1. If the target has further, \
-differing or deleted keys at the start, it names them, and needs --further or --differing. A key with another client's \
-lease stays until that lease ends; if it still differs at the end, the mirror exits with 1, unless --differing is keep.
+The mirror overwrites and deletes only its own copies: the keys that it wrote, and those that \
+matched the source at startup. If the target has extra, differing or deleted keys at startup, the \
+mirror lists them and requires --further or --differing. It does not touch a key that another \
+client writes in the target later; if it skips a put for this reason, it reports the key and exits \
+with 1. A key with another client's lease is kept until that lease ends; if it still differs at \
+the end, the mirror exits with 1, unless --differing is keep.
 
-It keeps a checkpoint in the target, at mokv/mirrors/ followed by the target's prefix, so --user must read and write that \
-key. Keys below mokv/mirrors/ are never copied.
+The mirror stores a checkpoint in the target, at mokv/mirrors/ followed by the target prefix, so \
+--user needs permission to read and write that key. Keys under mokv/mirrors/ are never copied.
 
-It outlasts outages and compactions. Data that exceeds a quota, a missing permission, a cluster that has lost its data, or \
-another mirror of the same keys ends it. It never writes to the source, and no variable or option of the target reaches it. \
-All output goes to stderr.";
+The mirror continues through outages and compactions. It stops if the data exceeds a quota, a \
+permission is missing, a cluster has lost its data, or another mirror copies the same keys. It \
+never writes to the source, and the target's options and environment variables never apply to the \
+source. All output goes to stderr.";
 
 /// Copies and follows the keys of another cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct MirrorArgs {
-    /// The start of the keys in the source
+    /// The key prefix to copy from the source
     #[arg(required_unless_present = "all", value_parser = NonEmptyStringValueParser::new())]
     prefix: Option<String>,
-    /// All keys of the source
+    /// Copy all keys from the source
     #[arg(long, conflicts_with = "prefix")]
     all: bool,
-    /// Replace PREFIX by this text in the target
+    /// Replace PREFIX with this text in the target
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     to_prefix: Option<String>,
     #[command(flatten)]

@@ -33,20 +33,22 @@ use save::{SAVE_HELP, SaveSourceArgs, save, save_to_stdout};
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Save all keys and their history to a file, while clients go on
+    /// Save all keys and their history to a file, without interrupting clients
     #[command(after_help = SAVE_HELP)]
     Save {
-        /// The new file, or - for standard output
+        /// The file to write, or - for stdout
         file: PathBuf,
         #[command(flatten)]
         source: SaveSourceArgs,
-        /// Then keep only this many of this cluster's backups whose names differ from FILE in their digits alone
+        /// After saving, keep only this many backups of this cluster among the files whose names
+        /// differ from FILE only in their digits
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         keep: Option<u32>,
         #[command(flatten)]
         client: Box<ClientArgs>,
     },
-    /// Restore a backup, or an archive's point in time, into an empty data directory for a new cluster
+    /// Restore a backup, or a point in time from an archive, into an empty data directory for a new
+    /// cluster
     Restore {
         #[command(flatten)]
         input: BackupInputArgs,
@@ -54,37 +56,38 @@ pub(crate) enum SnapshotCommand {
         at: RestorePointArgs,
         #[command(flatten)]
         bump: BumpArgs,
-        /// Drop the history, as any bump does; accepted for scripts of etcdutl
+        /// Discard the history, as any revision bump does; accepted for compatibility with etcdutl
         #[arg(long)]
         mark_compacted: bool,
-        /// Omit etcd's oversized keys instead of failing
+        /// Skip oversized keys in an etcd snapshot instead of failing
         #[arg(long)]
         skip_oversized_keys: bool,
         #[command(flatten)]
         serve: Box<ServeArgs>,
     },
-    /// Verify a backup, and print its revision and size
+    /// Verify a backup and print its revision and size
     Status {
         #[command(flatten)]
         input: BackupInputArgs,
         #[command(flatten)]
         at: RestorePointArgs,
-        /// plain, table or json [default: plain]
+        /// The output format: plain, table or json [default: plain]
         #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
         output: Option<OutputFormat>,
     },
-    /// Convert a backup or an archive to a snapshot of etcd, or the reverse, with its history, leases and users
+    /// Convert a backup or an archive to an etcd snapshot, or an etcd snapshot to a backup,
+    /// including history, leases and users
     Convert {
         #[command(flatten)]
         input: BackupInputArgs,
-        /// The new file
+        /// The file to write
         converted: PathBuf,
         #[command(flatten)]
         at: RestorePointArgs,
-        /// The format of the new file [default: the other one than that of the source]
+        /// The output file's format [default: the opposite of the source's format]
         #[arg(long, value_name = "FORMAT", value_enum)]
         to: Option<ConvertFormat>,
-        /// Omit etcd's oversized keys instead of failing
+        /// Skip oversized keys in an etcd snapshot instead of failing
         #[arg(long)]
         skip_oversized_keys: bool,
     },
@@ -93,8 +96,9 @@ pub(crate) enum SnapshotCommand {
 // The flag that sets by how much a restore or a forced recovery raises the revision.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BumpArgs {
-    /// Raise the revision by at least this, and drop the history; 0 keeps both, so revisions repeat. The default is
-    /// enough, unless an earlier N was larger, or the cluster has averaged 100,000 writes a second [default: by the clock]
+    /// Increase the revision by at least N and discard the history; 0 keeps both, so revisions are
+    /// reused. The default is sufficient unless an earlier N was larger, or the cluster has
+    /// averaged 100,000 writes per second [default: derived from the clock]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..MAX_BUMPED_REVISION))]
     bump_revision: Option<u64>,
 }

@@ -22,22 +22,26 @@ use crate::server::backup::{self as files, BackupVerifier, SalvageExtent};
 use crate::server::memory_limit_bytes;
 
 pub(super) const SAVE_HELP: &str = "\
-If FILE is a backup of another cluster, or has a higher revision, the command first renames it, and warns. \
-It becomes FILE.kept-N if the new backup has under half as many keys without a lease, and otherwise replaces \
-FILE.previous. --keep never removes such a file, and prints the names of those that it removes.";
+If FILE is a backup of another cluster or has a higher revision, the command first renames it and \
+prints a warning. The new name is FILE.kept-N if the new backup has fewer than half as many keys \
+without a lease. Otherwise it is FILE.previous, which is replaced each time.
+
+--keep prints the name of each backup that it deletes, and never deletes a renamed file. See \
+docs/backup.md for details.";
 
 // The flags that select another source for a backup than the default, a running member with a
 // quorum.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SaveSourceArgs {
-    /// Save the member's own data, which may lack acknowledged writes; needs no quorum
+    /// Save the member's local data, which may be missing acknowledged writes; does not require a
+    /// quorum
     #[arg(long, conflicts_with = "data_dir")]
     stale: bool,
-    /// Read this data directory of a stopped server, instead of asking a member
+    /// Read the data directory of a stopped server instead of contacting a member
     #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::data_dir())]
     data_dir: Option<PathBuf>,
-    /// Save what is intact in a corrupt data directory, and report what is missing: the last state
-    /// before the corruption (consistent, the default), or also the data behind it (all)
+    /// Save the intact data from a corrupt data directory, and report what is missing. Saves the
+    /// last state before the corruption (consistent, the default), or also the data after it (all)
     #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
     salvage: Option<SalvageExtentArg>,

@@ -14,25 +14,28 @@ use crate::cli::output::OutputFormat;
 use crate::cli::quoting::SuggestedCommand;
 
 const HELP: &str = "\
-Name the mistake in one of these ways:
+Specify the changes to revert in one of these ways:
 
-  mokv undo --revision 812                       all that one revision did
-  mokv undo --prefix app/ --to 800               the keys of then that are missing now
-  mokv undo --prefix app/ --to 800 --until 812   the puts and deletes between the two
-  mokv undo --prefix app/ --from monday.mokv     the keys of the backup that are missing now
+  mokv undo --revision 812                       all changes made in revision 812
+  mokv undo --prefix app/ --to 800               keys that existed at 800 and are now missing
+  mokv undo --prefix app/ --to 800 --until 812   puts and deletes between the two revisions
+  mokv undo --prefix app/ --from monday.mokv     keys in the backup that are now missing
 
-Prints the changes, and asks before it writes. Skips and lists the keys that were written after the \
-mistake, and those whose lease is gone; it then writes the others, and exits with 1. An undo is one \
-transaction if it has up to about 900 keys and 1.5 MiB, and otherwise several; after a failure, repeat it. \
-One of over 128 keys also takes several if other clients keep writing to their range. If a quota \
-refuses it, the deletes and the smaller values go first.
+Prints the changes and asks for confirmation before writing. Keys that were modified after the \
+mistake, or whose lease no longer exists, are listed and skipped; the command then writes the \
+other keys and exits with 1.
 
-Output, a line a key:
+An undo of up to about 900 keys and 1.5 MiB uses one transaction, and a larger one uses several; \
+after a failure, run it again. An undo of more than 128 keys also uses several transactions if \
+other clients keep writing to the same range. If a quota rejects the undo, deletes and smaller \
+values are applied first.
+
+Output, one line per key:
   plain  create, update, delete or skip, KEY, and the start of the value or the reason (the default)
   table  ACTION, KEY, DETAIL
-  json   {\"action\", \"key\", \"value\", \"encoding\", \"revision\"} of the old version, and for skip \"reason\"
+  json   {\"action\", \"key\", \"value\", \"encoding\", \"revision\"} of the old version, plus \"reason\" for skip
 
-With --list, a line a revision: REVISION, PUTS, DELETES and the first KEY.";
+With --list, one line per revision: REVISION, PUTS, DELETES and the first KEY.";
 
 /// Undoes a mistake.
 #[derive(Debug, clap::Args)]
@@ -40,33 +43,33 @@ With --list, a line a revision: REVISION, PUTS, DELETES and the first KEY.";
 #[command(group = ArgGroup::new("mistake").args(["revision", "to", "from", "list"]).required(true).multiple(true))]
 #[command(group = ArgGroup::new("scope").args(["revision", "prefix", "all", "list"]).required(true).multiple(true))]
 pub(crate) struct UndoArgs {
-    /// Only keys with this prefix
+    /// Include only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// All keys of the cluster
+    /// Include all keys in the cluster
     #[arg(long, conflicts_with = "prefix")]
     all: bool,
-    /// Revert this one revision
+    /// Revert the changes of this revision
     #[arg(long, value_name = "N", conflicts_with_all = ["to", "until"])]
     #[arg(value_parser = clap::value_parser!(u64).range(2..=i64::MAX as u64))]
     pub(super) revision: Option<u64>,
-    /// Put the keys back to this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago
+    /// Revert the keys to this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago
     #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
     to: Option<RestorePoint>,
-    /// The end of the mistake; without it, only missing keys are put back
+    /// The last revision or time to revert; without it, only missing keys are recreated
     #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
     until: Option<RestorePoint>,
     #[command(flatten)]
     pub(super) state: PointInTimeSourceArgs,
     #[command(flatten)]
     exceptions: UndoPolicyArgs,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub(super) yes: bool,
-    /// Print all changes, and write nothing
+    /// Print the changes without applying them
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Only print the revisions in the cluster's history that changed the keys
+    /// Only list the revisions in the cluster's history that changed the keys
     #[arg(long, conflicts_with_all = ["revision", "to", "until", "from", "yes"])]
     pub(super) list: bool,
     #[command(flatten)]
@@ -76,10 +79,10 @@ pub(crate) struct UndoArgs {
 // The flags that make an undo also revert the keys that it would skip by default.
 #[derive(Debug, clap::Args)]
 struct UndoPolicyArgs {
-    /// Also put back the keys that were written after the mistake
+    /// Also revert keys that were modified after the mistake
     #[arg(long)]
     overwrite: bool,
-    /// Also put back the keys whose lease is expired or revoked; they then never expire
+    /// Also revert keys whose lease has expired or was revoked; these keys then never expire
     #[arg(long)]
     drop_ended_leases: bool,
 }

@@ -33,49 +33,51 @@ use crate::cli::quoting::quote;
 use changes::{ReportedEvent, ReportedEventStream};
 
 const HELP: &str = "\
-Reports each change once and in order, through any outage after its start. Exits with 1 if the next \
-changes were compacted, or the cluster was rolled back.
+Reports each change exactly once and in order, and once started, continues through any outage. \
+Exits with 1 if the next changes have been compacted or the cluster was rolled back.
 
-With --initial, first reports a PUT for each present value, or one DELETE of KEY if there is none. \
-After a compaction or a rollback, it then reports the keys that differ, and goes on. While a cluster \
-that has gone back lacks most of the keys, it holds back the DELETE of those, and reports all other changes.
+With --initial, first reports a PUT for each current value, or a single DELETE of KEY if there is \
+none. After a compaction or a rollback, the watch then reports the keys that differ and continues. \
+If the cluster was rolled back and has lost most of the keys, the lost keys are not reported as \
+deleted, but all other changes are reported.
 
-COMMAND runs for one change at a time, without a shell. It gets the value on stdin, \
-MOKV_WATCH_EVENT_TYPE (PUT or DELETE), MOKV_WATCH_REVISION, MOKV_WATCH_KEY, MOKV_WATCH_KEY_ENCODING \
-(utf8, or base64 for a binary key), MOKV_WATCH_INITIAL (counts the present values down to 1; 0 for a \
-later change), and the client options as under `mokv lock`. If it fails, the watch exits with its code.
+COMMAND runs without a shell, for one change at a time. It receives the value on stdin, and the \
+variables MOKV_WATCH_EVENT_TYPE (PUT or DELETE), MOKV_WATCH_REVISION, MOKV_WATCH_KEY, \
+MOKV_WATCH_KEY_ENCODING (utf8, or base64 for a binary key) and MOKV_WATCH_INITIAL (counts down to \
+1 over the initial values; 0 for later changes). It inherits the client options as with `mokv \
+lock`. If it fails, the watch exits with the same code.
 
-Output, a line a change; with COMMAND, only given -o or --prev-kv:
-  plain  REVISION, PUT or DELETE, KEY, VALUE and with --prev-kv the old value, between tabs (the default)
-  json   {\"type\", \"key\", \"value\", \"encoding\", \"revision\"}, and with --prev-kv \"previous\";
-         a key that is not UTF-8 has \"key_encoding\":\"base64\", and a present value \"initial\"";
+Output, one line per change; with COMMAND, only if you pass -o or --prev-kv:
+  plain  REVISION, PUT or DELETE, KEY, VALUE and the old value (with --prev-kv), tab-separated (the default)
+  json   {\"type\", \"key\", \"value\", \"encoding\", \"revision\"}, plus \"previous\" with --prev-kv;
+         a key that is not UTF-8 has \"key_encoding\":\"base64\", and an initial value has \"initial\"";
 
 /// Prints the changes of keys.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP, override_usage = "mokv watch [OPTIONS] <KEY> [-- <COMMAND>...]")]
 pub(crate) struct WatchArgs {
-    /// The key
+    /// The key to watch
     #[arg(required_unless_present = "command")]
     key: Option<String>,
-    /// A program and its arguments, after two dashes
+    /// The command to run and its arguments, after `--`
     #[arg(last = true)]
     command: Vec<OsString>,
     /// Watch all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
-    /// Watch all keys from KEY to just before END
+    /// Watch all keys from KEY up to, but not including, END
     #[arg(long, value_name = "END", conflicts_with = "prefix")]
     range_end: Option<String>,
-    /// Begin with the present values, and miss no change after them
+    /// Report the current values first, then every change after them
     #[arg(long, conflicts_with = "revision")]
     initial: bool,
-    /// Begin at this revision instead of the next
+    /// Start at this revision instead of the next one
     #[arg(long, alias = "rev", value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
-    /// Also print each replaced value
+    /// Also print the previous value of each changed key
     #[arg(long)]
     prev_kv: bool,
-    /// End after this many changes and present values; 0 is never
+    /// Exit after this many changes and initial values; 0 means no limit
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: usize,
     #[command(flatten)]

@@ -174,7 +174,7 @@ pub(crate) fn help() -> String {
     let [mapped, security, refused]: [String; 3] =
         [table::MAPPED, table::SECURITY, table::UNSUPPORTED].map(rows);
     format!(
-        "Start a server with the flags of etcd. Each flag has a variable, such as ETCD_DATA_DIR.\n\n\
+        "Start a server with etcd's flags. Each flag has an environment variable, such as ETCD_DATA_DIR.\n\n\
          Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\n\
          Refused at the first start:\n{refused}\n\
          Ignored, with a warning:\n{}",

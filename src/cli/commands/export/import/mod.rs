@@ -37,30 +37,34 @@ use crate::cli::quoting::{SuggestedCommand, display_name};
 use existing::ValueComparer;
 
 const IMPORT_HELP: &str = "\
-Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
-empty lines and # comments. Overwrites existing keys by default. Written keys get new revisions.
+Reads the output of `mokv export` or `mokv list -o json`; only the key and value fields are \
+required. Empty lines and # comments are skipped. Existing keys are overwritten by default, and \
+written keys get new revisions.
 
-Each exported lease becomes a new one with the time that it had left, so locks and registrations still \
-expire. A key with a TTL of its own gets that TTL again, with the time that it had left; on etcd, or until an \
-upgrade is finalized, it gets such a lease instead. A line with a lease overwrites nothing, because the key may have a new holder. It is also skipped \
-if its lease has ended, or if the user may not read the key.
+Each exported lease is recreated with its remaining time, so locks and registrations still expire. \
+A key with its own TTL keeps that TTL and its remaining time; on etcd, or until an upgrade is \
+finalized, it gets an ordinary lease instead. A line with a lease never overwrites a key, because \
+the key may have a new holder. Such a line is also skipped if its lease has ended, or if the user \
+cannot read the key.
 
-A key that has the value already is not written, so it keeps its lease and causes no event. That needs the \
-permission to read. Overwriting a key takes it from its lease, and stderr says so.
+A key that already has the same value is not written, so it keeps its lease and triggers no event. \
+This requires read permission. Overwriting a key detaches it from its lease, which is reported on \
+stderr.
 
-Also reads the output of `etcdctl get --prefix -w json`. It does not say when leases end, so keys with a \
-lease are dropped, and stderr says so.
+The command also accepts the output of `etcdctl get --prefix -w json`. Because that format does \
+not record when leases expire, keys with a lease are skipped and reported on stderr.
 
-Also reads the JSON array of `consul kv export`, and that of Consul's /v1/kv/?recurse if its values are texts. \
-Consul's flags, namespace and partition, and keys that a session holds, are dropped, and stderr says so. Its folders become keys with empty values.
+It also accepts the JSON array from `consul kv export`, or from Consul's /v1/kv/?recurse if the \
+values are text. Consul's flags, namespace and partition are dropped, as are keys held by a \
+session; this is reported on stderr. Consul folders become keys with empty values.
 
-A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
-after a failure.
+A file is validated before the first write, but a pipe is not. An import is not atomic, and can \
+safely be repeated after a failure.
 
 Output:
-  plain  the number of written and equal keys (the default)
+  plain  the number of keys written or already up to date (the default)
   table  KEYS
-  json   {\"keys\"}, and with --if-absent \"skipped\"";
+  json   {\"keys\"}, plus \"skipped\" with --if-absent";
 
 /// Sets the keys and values of an export.
 #[derive(Debug, clap::Args)]
@@ -69,7 +73,7 @@ pub(crate) struct ImportArgs {
     /// The file to read, or - for stdin
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Skip existing keys; a repeated key's first line counts
+    /// Skip keys that already exist; if a key is repeated, its first line is used
     #[arg(long)]
     if_absent: bool,
     #[command(flatten)]

@@ -165,7 +165,7 @@ impl MirrorMachine {
                 settings.check_source_id(source)?;
                 let has_gone_back = probes.on_source_probed(source.revision, out.now_ms);
                 if has_gone_back && matches!(stage, MirrorStage::Following) {
-                    out.note("the source has gone back to an earlier revision; listing it again");
+                    out.note("the source was rolled back to an earlier revision; listing it again");
                     self.compare(None, QuotaPhase::Unordered, out);
                 }
             }

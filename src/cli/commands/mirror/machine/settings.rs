@@ -36,10 +36,10 @@ pub(crate) struct MirrorPrefixes {
 // The operator's decisions about the keys that already exist in the target when the mirror starts.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct ExistingKeyArgs {
-    /// What to do with keys that only the target has at the start
+    /// The action for keys that exist only in the target at startup
     #[arg(long, value_name = "ACTION", value_enum)]
     pub(crate) further: Option<ExtraKeysAction>,
-    /// What to do with keys that differ from the source's at the start, or were deleted in the target
+    /// The action for keys that differ from the source at startup, or were deleted in the target
     #[arg(long, value_name = "ACTION", value_enum)]
     pub(crate) differing: Option<DifferingKeysAction>,
 }
@@ -91,7 +91,7 @@ impl MirrorSettings {
     pub(super) fn check_source_id(&self, source: ClusterPosition) -> Result<(), CliError> {
         (source.id == self.source_id).ok_or_else(|| {
             failed!(
-                "the source: the cluster has gone back or was replaced, since it has another id; \
+                "the source: the cluster was rolled back or replaced, since it has another id; \
                  nothing was deleted in the target"
             )
         })
@@ -106,7 +106,7 @@ impl MirrorSettings {
     ) -> Result<(), CliError> {
         (2 * lost_count <= queried_count).ok_or_else(|| {
             self.with_delete_advice(failed!(
-                "the source: the cluster has gone back, and lacks {lost_count} of {queried_count} \
+                "the source: the cluster was rolled back, and lacks {lost_count} of {queried_count} \
                  sampled keys; nothing was deleted in the target"
             ))
         })
