@@ -362,6 +362,7 @@ async fn a_password_in_a_name_or_an_endpoint_reaches_no_log_and_no_message() {
         ("lock l --", &inherited, 2, "--password-file="),
         ("status", &[("MOKV_ENDPOINTS", &*url)], 2, "has an @"),
         ("status", &[("ETCDCTL_ENDPOINTS", &*url)], 2, "has an @"),
+        ("mirror app/ --from ann@127.0.0.1:1", &inherited, 2, "with --from-user"),
         ("get --help", &[("MOKV_ENDPOINTS", &*url)], 0, ""),
     ] {
         let mut command = command(line);

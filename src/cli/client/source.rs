@@ -21,7 +21,7 @@ use crate::cli::quoting::{display_name, quote};
 #[derive(Debug, clap::Args)]
 pub(crate) struct SourceClusterArgs {
     /// Comma-separated member addresses of the source cluster
-    #[arg(long, value_name = "HOST:PORT", required = true, value_parser = reject_userinfo)]
+    #[arg(long, value_name = "HOST:PORT", required = true, value_parser = reject_source_userinfo)]
     from: Vec<String>,
     /// Use TLS for the source, and verify its certificates against this CA
     #[arg(long, value_name = "FILE")]
@@ -42,6 +42,13 @@ pub(crate) struct SourceClusterArgs {
     /// Read the source user's password from this one-line file
     #[arg(long, value_name = "FILE", requires = "from_user")]
     from_password_file: Option<PathBuf>,
+}
+
+/// Rejects source endpoints that contain a user. The advice names `--from-user`, because `--user`
+/// applies to the target.
+fn reject_source_userinfo(endpoints: &str) -> Result<String, &'static str> {
+    reject_userinfo(endpoints)
+        .map_err(|_| "an endpoint has an @; write HOST:PORT, and give the user with --from-user")
 }
 
 impl SourceClusterArgs {
