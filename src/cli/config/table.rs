@@ -200,7 +200,7 @@ pub(in crate::cli) const SETTINGS: &[SettingSpec] = settings! {
     "warning-apply-duration" => server.slow_store_ms: TIME_WITH_UNIT,
         "Log requests that spend longer than this in the store; 0 disables the warning";
     "audit-log" [File, Etcd] => server.audit_log: path("FILE"),
-        "Append a JSON line to this file for each write, administrative request and denied request",
+        "Append a JSON line to this file for each write, administrative request and rejection",
         default "none";
     "drain-timeout-ms" [Etcd] => server.drain_timeout_ms: MILLISECONDS,
         "During shutdown, wait this long for requests in progress to finish";
