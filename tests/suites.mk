@@ -52,7 +52,7 @@ clear-skipped:
 # The suites of `make interop-full`, and the settings of the long runs.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies go-client go-client-etcd go-client-proxies console console-firefox archive azurite large-puts
+	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies go-client-etcd go-client-proxies python-install console console-firefox archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test slow-links)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
@@ -181,7 +181,7 @@ process-long: server $(call built,process-tests) ## Run tests/long: floods, full
 
 tool-checks: lint-scripts deny ## Run the static checks that need other programs than Rust
 
-clients: conformance etcd-compat chart ## Run the suites that need a server
+clients: conformance etcd-compat go-client python chart ## Run the suites that need a server
 
 deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 	$(call step,$@)
