@@ -75,8 +75,12 @@ interop: tool-checks scripts clients ## The checks and suites that need other pr
 interop-full: $(FULL) ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
-release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
-	@packaging/release-check target/release-check $(FULL) chaos age power-loss kernels hosts nodes kubeadm ghz jepsen
+release-check: ## Run `make dist` and the suites that every release needs; resumes; CHECKS selects; needs root
+	@packaging/release-check --background '$(RELEASE_BACKGROUND)' target/release-check $(RELEASE_SUITES)
+
+ROTATION_MINUTES ?= 120
+rotation: ## Run the other long suites, least recently passed first, for ROTATION_MINUTES (120); CHECKS selects; needs root
+	@packaging/release-check --rotate tests/rotation.txt $(ROTATION_MINUTES) target/release-check $(ROTATED_SUITES)
 
 ##@ Measure
 

@@ -49,18 +49,29 @@ endef
 clear-skipped:
 	@mkdir -p target && : >$(SKIPPED_TESTS)
 
-# The suites of `make interop-full`, and the settings of the long runs.
+# The suites of `make interop-full`.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies go-client-etcd go-client-proxies python-install console console-firefox archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test slow-links)
-interop-full release-check: export SEEDS = 500
-interop-full release-check: export OTHER_HELM = v4.3.3
-interop-full release-check: export SUITES = .|e2e
-interop-full release-check: export E2E_TEST_MINIMAL = false
-release-check: override export PGO = on
-release-check: override export CHAOS_MINUTES = 15
-release-check: override export JEPSEN_ARGS = test-all --only-mixed
+
+# The suites of `make release-check`. Most of them wait more than they compute, so the work that has no deadlines runs
+# in the background. `upgrade` and `chaos` need the process tests, and `fresh-machine` needs all cores, so they come last.
+RELEASE_BACKGROUND := process-tests mutations
+RELEASE_SUITES := $(RELEASE_BACKGROUND) tutorial curl examples recipes move migrate production ghz power-loss jepsen \
+	events nodes upgrade chaos fresh-machine
+# The suites of `make rotation`. Of those that CI runs, it repeats only the ones that the settings below extend.
+ROTATED_SUITES := fuzz model etcd-compat chart $(filter-out interop scenarios $(RELEASE_SUITES),$(FULL)) \
+	age kernels hosts control-plane kubeadm migrate-kubeadm migrate-statefulset
+
+interop-full rotation: export SEEDS = 500
+interop-full rotation: export OTHER_HELM = v4.3.3
+interop-full rotation: export SUITES = .|e2e
+interop-full rotation: export E2E_TEST_MINIMAL = false
+rotation: export FUZZ_SECONDS = 60
+release-check rotation: override export PGO = on
+release-check: override export CHAOS_MINUTES = 8
+release-check: override export JEPSEN_ARGS = test-all --only-mixed --time-limit 20
 
 ##@ Static checks
 
@@ -317,6 +328,9 @@ console-firefox: server ## Test the console's dialogs and downloads in Debian's 
 
 advisories: ## Check the dependencies against RustSec's advisories, which it downloads
 	$(with_tools) install_conda cargo-deny $(CARGO_DENY_VERSION); cargo-deny --locked check advisories
+
+fresh-machine: ## Run `make test` on the last commit, in a new, minimal Debian; needs root
+	$(with_tools) install_programs debootstrap:debootstrap; tests/tools/fresh-machine
 
 SOAK_MINUTES ?= 60
 soak: binaries ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 minutes of faults each

@@ -1,5 +1,6 @@
 """packaging/release-check, with the real git and make, in a repository whose suites are trivial."""
 
+import datetime
 import os
 import pathlib
 import subprocess
@@ -28,6 +29,16 @@ unable:
 > @echo it needs root >&2; exit 77
 interrupted:
 > @echo $@ >>ran; test -e fixed || exec bash suite
+first second third:
+> @echo $@ >>ran
+slow:
+> @sleep 1
+sender:
+> @chrt --pid $$$$ >pipe
+receiver:
+> @grep -q SCHED_IDLE pipe && chrt --pid $$$$ | grep -q SCHED_OTHER
+blocked:
+> @exec cat pipe
 """
 # Has release-check, the leader of its session, signalled. Its cleanup takes time, and forgets a process.
 # That process starts before the trap is set: a child that is signalled right after its fork runs the trap too.
@@ -66,15 +77,22 @@ class ReleaseCheck(unittest.TestCase):
         self.git("commit", "-m", name)
         return self.git("rev-parse", "HEAD")[:10]
 
-    def check(self, suites, **variables):
-        """Returns the exit code and the targets that ran, and sets the table."""
+    def check(self, suites, *options, **variables):
+        """Returns the exit code and the targets that ran, and sets the table and the durations."""
         (self.root / "ran").write_text("")
         # A shell cannot trap a signal that it inherits as ignored.
         script = "env", "--default-signal", ROOT / "packaging/release-check"
-        done = self.run_here(*script, "results", *suites.split(), **variables)
+        done = self.run_here(*script, *options, "results", *suites.split(), **variables)
         rows = [[cell.strip() for cell in line.split("|")] for line in done.stdout.splitlines() if line[:1] == "|"]
-        self.table = {row[1]: (row[2], row[3]) for row in rows}
+        self.table = {row[1]: (row[2], row[4]) for row in rows}
+        self.seconds = {row[1]: row[3] for row in rows}
         return done.returncode, (self.root / "ran").read_text().split()
+
+    def rotate(self, suites, minutes, **variables):
+        return self.check(suites, "--rotate", "record", str(minutes), **variables)
+
+    def recorded(self):
+        return [line.split() for line in (self.root / "record").read_text().splitlines()]
 
     def test_it_goes_on_after_a_failure_and_repeats_only_that(self):
         self.assertEqual(self.check("bad unable good"), (1, ["dist", "bad", "good"]))
@@ -136,3 +154,48 @@ class ReleaseCheck(unittest.TestCase):
     def test_no_suite_runs_without_a_release(self):
         self.commit("Makefile", MAKEFILE.replace("$(MEANWHILE)", "exit 1"))
         self.assertEqual(self.check("good"), (1, ["dist"]))
+
+    def test_a_background_suite_runs_concurrently_and_at_idle_priority(self):
+        # Each of the two suites blocks until the other has opened the pipe.
+        os.mkfifo(self.root / "pipe")
+        self.assertEqual(self.check("sender receiver", "--background", "sender")[0], 0)
+
+    def test_a_failure_in_the_background_fails_the_run_and_stops_no_other_suite(self):
+        self.assertEqual(self.check("bad good", "--background", "bad good"), (1, ["dist", "bad", "good"]))
+        self.assertEqual(self.table["good"][1], "passed")
+
+    def test_a_signal_interrupts_the_foreground_and_the_background(self):
+        os.mkfifo(self.root / "pipe")
+        # The signal is sent once `blocked` has opened the pipe.
+        self.commit("suite", "exec 8>pipe" + SUITE)
+        done = self.check("blocked good interrupted", "--background", "blocked good", SIGNAL="TERM")
+        self.assertEqual(done, (143, ["dist", "interrupted", "cleanup"]))
+        self.assertEqual(self.table["blocked"][1], "not run: interrupted")
+
+    def test_the_rotation_runs_the_oldest_first_and_records_only_passes(self):
+        self.commit("record", "# comment\nsecond 2020-01-01 -\nbad 2020-01-02 5\nremoved 2020-01-03 5\nfirst 2020-01-04 5\n")
+        self.assertEqual(self.rotate("first second third bad", 60), (1, ["dist", "third", "second", "bad", "first"]))
+        self.assertEqual([line[0] for line in self.recorded()], ["#", "bad", "removed", "third", "second", "first"])
+        self.assertEqual(self.recorded()[1], ["bad", "2020-01-02", "5"])
+        self.assertEqual(self.rotate("first second third bad", 60), (1, ["bad"]))
+
+    def test_the_rotation_postpones_what_exceeds_its_budget_except_the_oldest_suite(self):
+        self.commit("record", "first 2020-01-01 999\nsecond 2020-01-02 999\nthird 2020-01-03 1\n")
+        self.assertEqual(self.rotate("first second third", 10), (0, ["dist", "first", "third"]))
+        self.assertEqual(self.rotate("first second third good bad", 0), (0, ["good"]))
+        self.assertEqual(self.rotate("first second third", 0, CHECKS="first second"), (0, ["first", "second"]))
+        self.assertEqual([line[0] for line in self.recorded()], ["third", "good", "first", "second"])
+
+    def test_the_date_and_the_duration_of_a_pass_are_recorded(self):
+        self.commit("record", "")
+        yesterday = datetime.date.today() - datetime.timedelta(days=1)
+        self.assertEqual(self.rotate("slow", 1)[0], 0)
+        [(suite, date, seconds)] = self.recorded()
+        self.assertEqual((suite, seconds), ("slow", self.seconds["slow"]))
+        self.assertGreaterEqual(datetime.date.fromisoformat(date), yesterday)
+        self.assertGreaterEqual(int(seconds), 1)
+
+    def test_the_rotation_rejects_a_missing_record_and_a_budget_that_is_not_a_number(self):
+        self.assertEqual(self.rotate("good", 1), (77, []))
+        self.commit("record", "")
+        self.assertEqual(self.rotate("good", "2h"), (77, []))
