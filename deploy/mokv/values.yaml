@@ -1,100 +1,101 @@
-# All settings of the chart. A value that is not here, or has a wrong type, is refused
-# (values.schema.json). Each comment is also the description in the schema and in
-# docs/reference/chart-values.md, which a test compares.
+# All values of the chart. values.schema.json rejects unknown values and values of the wrong type.
+# Each comment is also the description in the schema and in docs/reference/chart-values.md, and a test
+# checks that they match.
 
-# For the condition of a chart that depends on this one. This chart does not read it.
+# For use in a parent chart's dependency condition. This chart does not read it.
 enabled: true
 
-# The number of members. Choose an odd one: four tolerate no more failures than three.
+# The number of members. Use an odd number, because four members tolerate no more failures than three.
 replicas: 3
 
-# The size of each member's volume, which holds its log and its snapshots.
+# The size of each member's volume, which holds its log and snapshots.
 storage: 1Gi
-# The storage class of the volumes; empty is the cluster's default.
+# The storage class of the volumes. If empty, the cluster's default is used.
 storageClass: ""
-# The members' data directory within each volume; empty is its root. The volumes of Bitnami's etcd need
-# data. It cannot change while members serve.
+# The data directory within each member's volume. If empty, the volume's root is used. Set it to "data" for
+# volumes from Bitnami's etcd chart. It cannot be changed while members are serving.
 dataSubdirectory: ""
-# Whether volumes outlive the release (whenDeleted) and a scale-down (whenScaled): Retain or Delete. With
-# Delete, a scale-down while members are down can destroy the only copies of the data.
+# Whether volumes are kept after the release is deleted (whenDeleted) or scaled down (whenScaled): Retain or
+# Delete. With Delete, scaling down while members are down can destroy the only copies of the data.
 persistentVolumeClaimRetentionPolicy:
   whenDeleted: Retain
   whenScaled: Retain
 
-# The port for clients: gRPC, with its health service and reflection.
+# The client port, which serves gRPC, including the health service and reflection.
 rpcPort: 8400
-# The port for members: TCP among peers, UDP for gossip.
+# The peer port: TCP for traffic between members, and UDP for gossip.
 serfPort: 8401
-# The port for Prometheus and for probes: HTTP, at /metrics and /health.
+# The HTTP port for Prometheus and probes, which serves /metrics and /health.
 metricsPort: 4000
-# The address that the ports are opened on: 0.0.0.0, or :: where pods have IPv6 addresses.
+# The address to listen on: 0.0.0.0, or :: if pods have IPv6 addresses.
 listenIP: 0.0.0.0
-# The domain of the cluster's services.
+# The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
 image:
-  # Where the image is.
+  # The image repository.
   repository: mokv
-  # The image's tag; empty is the chart's appVersion.
+  # The image tag. If empty, the chart's appVersion is used.
   tag: ""
-  # The image's digest, as sha256:HEX. It overrides the tag.
+  # The image digest, as sha256:HEX. It overrides the tag.
   digest: ""
-  # When the kubelet pulls the image: Always, IfNotPresent or Never.
+  # The image pull policy: Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
-# The secrets to pull the image with, as a list of {name}.
+# The secrets for pulling the image, as a list of {name}.
 imagePullSecrets: []
 
-# Replaces the chart's name in the names of all objects.
+# Overrides the chart name in the names of all objects.
 nameOverride: ""
-# Replaces the names of all objects.
+# Overrides the full name of all objects.
 fullnameOverride: ""
 
-# How many executors serve clients; with null, the server chooses under a CPU limit, and has one otherwise.
+# The number of executors that serve clients. If null, the server chooses the number when it has a CPU limit,
+# and otherwise uses one.
 shards: null
-# The I/O back end: auto, uring or epoll. Where io_uring is blocked, auto uses epoll, and uring does not
-# start.
+# The I/O back end: auto, uring or epoll. If io_uring is blocked, auto falls back to epoll, and uring fails at
+# startup.
 io: auto
-# error, warn, info, debug or trace.
+# The log level: error, warn, info, debug or trace.
 logLevel: info
-# How log lines look: text or json.
+# The log format: text or json.
 logFormat: text
-# How long a stopping member gives open calls to finish, in milliseconds.
+# How long a member waits for open requests to finish during shutdown, in milliseconds.
 drainTimeoutMs: 10000
-# How long a pod may take to stop, in seconds. A pod waits up to this long for the other members to be
-# healthy, which pauses a rollout.
+# How long a pod may take to shut down, in seconds. A pod waits up to this long for the other members to
+# become healthy, which pauses a rollout.
 terminationGracePeriodSeconds: 600
 # A dead voter is removed only if at least this many voters remain.
 minVoters: 3
-# After how many milliseconds a dead member is removed from the cluster; 0 is never.
+# How long a member must be down before it is removed from the cluster, in milliseconds. 0 disables removal.
 deadServerTimeoutMs: 600000
-# For how long all members run a new release before the upgrade is finalized:
-# a time such as 72h, 0 or never. Empty is a day.
+# How long all members must run a new release before the upgrade is finalized: a duration such as 72h, 0 or
+# never. If empty, one day.
 finishUpgradeAfter: ""
-# Whether a pod reads its StatefulSet before it stops: to leave the cluster after a scale-down, and else
-# to wait until the other members are healthy.
-# If a rollout hangs at a pod that cannot start, helm rollback replaces that pod within half a minute. An
-# upgrade replaces the pods of higher numbers first, and these wait: delete the broken pod to start its
-# new version at once.
+# Whether a pod checks its StatefulSet before it shuts down. After a scale-down, it then leaves the cluster;
+# otherwise it waits until the other members are healthy. If a rollout is stuck on a pod that cannot start,
+# helm rollback replaces that pod within 30 seconds. An upgrade replaces pods with higher ordinals first, and
+# those pods wait, so delete the broken pod to start its new version immediately.
 preStopHook: true
 
-# More settings of the server, by their names in docs/reference/configuration.md: {max-txn-ops: 1024}.
+# Additional server settings, named as in docs/reference/configuration.md: {max-txn-ops: 1024}.
 config: {}
-# More variables of the members, as in a container.
+# Additional environment variables for the members, as in a container spec.
 extraEnv: []
-# More volumes of the members, as in a pod.
+# Additional volumes for the members, as in a pod spec.
 extraVolumes: []
-# The mounts of those volumes, as in a container.
+# The mounts for those volumes, as in a container spec.
 extraVolumeMounts: []
 
 serviceAccount:
-  # Whether to make a service account.
+  # Whether to create a service account.
   create: true
-  # The service account's name; empty is the release's full name, or default where none is made.
+  # The service account name. If empty, the release's full name is used, or "default" if no account is
+  # created.
   name: ""
-  # Annotations of the service account.
+  # Annotations for the service account.
   annotations: {}
 
-# Requests and limits of a member. The memory limit must hold all data.
+# Resource requests and limits for each member. All data must fit within the memory limit.
 resources:
   requests:
     cpu: 250m
@@ -105,58 +106,58 @@ startupProbe:
   periodSeconds: 5
   timeoutSeconds: 3
   failureThreshold: 360
-# The readiness probe. It fails while a member knows no leader or lags behind.
+# The readiness probe. It fails while a member has no leader or is lagging.
 readinessProbe:
   periodSeconds: 5
   timeoutSeconds: 3
   failureThreshold: 2
-# The liveness probe. It fails while a member hangs, and never depends on a quorum.
+# The liveness probe. It fails if a member hangs, and never depends on a quorum.
 livenessProbe:
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: 6
 
-# The security context of the pods; null on OpenShift, which assigns the user.
+# The pod security context. Set it to null on OpenShift, which assigns the user.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
   runAsGroup: 65532
   fsGroup: 65532
   fsGroupChangePolicy: OnRootMismatch
-# The security context of the container.
+# The container security context.
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities:
     drop: [ALL]
-# The members' seccomp profile. {} is the kubelet's default: no profile, unless the kubelet has
-# seccompDefault. RuntimeDefault of containerd 2 and later blocks io_uring, so members use epoll with it.
-# With type Localhost, localhostProfile is the file below the kubelet's seccomp directory.
-# With either type, all pods pass the Pod Security level restricted, including tests and backups.
+# The members' seccomp profile. {} uses the kubelet's default, which is no profile unless seccompDefault is
+# enabled. On containerd 2 and later, RuntimeDefault blocks io_uring, so members fall back to epoll. With the
+# Localhost type, localhostProfile is a path relative to the kubelet's seccomp directory. With either type,
+# all pods meet the restricted Pod Security level, including tests and backups.
 seccompProfile: {}
 seccompInstaller:
-  # Whether to install a profile that allows io_uring on all nodes, as mokv.json, and to use it.
-  # All pods but the installer's then pass the Pod Security level restricted.
+  # Whether to install a profile that allows io_uring on all nodes, as mokv.json, and use it. All pods except
+  # the installer then meet the restricted Pod Security level.
   enabled: false
-  # The namespace of the DaemonSet that installs it. It must allow hostPath volumes, and have the
+  # The namespace of the installer's DaemonSet. It must allow hostPath volumes, and contain the
   # imagePullSecrets.
   namespace: kube-system
 
 service:
-  # The type of the clients' service: ClusterIP, NodePort or LoadBalancer.
+  # The type of the client Service: ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
-  # The address ranges that may reach a LoadBalancer, such as [10.0.0.0/8]. Required for that type, unless
-  # tls.enabled and auth.apply are set and tls.allowPlaintext is not. Other types ignore it.
+  # The address ranges allowed to reach a LoadBalancer, such as [10.0.0.0/8]. Required for that type, unless
+  # tls.enabled and auth.apply are set and tls.allowPlaintext is not. Ignored for other types.
   loadBalancerSourceRanges: []
-  # Annotations of the clients' service.
+  # Annotations for the client Service.
   annotations: {}
 
 networkPolicy:
-  # Whether to create a NetworkPolicy. It admits only members to serfPort.
+  # Whether to create a NetworkPolicy. It allows only members to reach serfPort.
   enabled: true
-  # Who reaches rpcPort, as a list of NetworkPolicyPeer; [] is everyone.
+  # The sources allowed to reach rpcPort, as a list of NetworkPolicyPeer. [] allows all.
   clients: []
-  # Who reaches metricsPort, as a list of NetworkPolicyPeer; [] is everyone.
+  # The sources allowed to reach metricsPort, as a list of NetworkPolicyPeer. [] allows all.
   metrics: []
 
 podDisruptionBudget:
@@ -166,22 +167,22 @@ podDisruptionBudget:
 backup:
   # Whether to save backups with a CronJob.
   enabled: false
-  # When, as a cron expression in the time zone of Kubernetes' controller.
+  # The schedule, as a cron expression in the time zone of the Kubernetes controller manager.
   schedule: "0 3 * * *"
-  # The number of backups that are kept.
+  # The number of backups to keep.
   keep: 7
-  # The volume for the backups, as in a pod: {persistentVolumeClaim: {claimName: backups}}.
+  # The volume for the backups, as in a pod spec: {persistentVolumeClaim: {claimName: backups}}.
   volume: {}
 
 jobs:
-  # Requests and limits of a backup, `helm test`, the Job of auth.apply, and the seccomp installer.
+  # Resource requests and limits for backups, `helm test`, the auth.apply Job and the seccomp installer.
   resources:
     requests:
       cpu: 50m
       memory: 64Mi
-  # More labels of the pods of the first three.
+  # Additional labels for the backup, `helm test` and auth.apply pods.
   podLabels: {}
-  # Annotations of those pods.
+  # Annotations for those pods.
   podAnnotations: {}
 
 archive:
@@ -189,65 +190,69 @@ archive:
   enabled: false
   # The bucket, as s3://BUCKET/PATH or az://CONTAINER/PATH. Set either this or volume.
   url: ""
-  # The volume for the archive, as in a pod: {persistentVolumeClaim: {claimName: archive}}.
+  # The volume for the archive, as in a pod spec: {persistentVolumeClaim: {claimName: archive}}.
   volume: {}
-  # An existing secret with the variables for the bucket, such as AWS_ACCESS_KEY_ID or AZURE_STORAGE_KEY.
+  # An existing secret with the bucket's environment variables, such as AWS_ACCESS_KEY_ID or
+  # AZURE_STORAGE_KEY.
   existingSecret: ""
-  # An existing service account with a role for the bucket, in place of keys.
+  # An existing service account with a role for the bucket, used instead of keys.
   serviceAccountName: ""
-  # How far back a restore can go. If empty, as the archive stores it; a new archive has 7d.
+  # How far back you can restore. If empty, the retention stored in the archive applies; for a new archive,
+  # that is 7d.
   retention: ""
-  # The number of archivers. A second one avoids a gap while the first is down.
+  # The number of archivers. A second archiver prevents a gap while the first is down.
   replicas: 1
-  # More variables of an archiver, as in a container.
+  # Additional environment variables for the archivers, as in a container spec.
   extraEnv: []
-  # More volumes of an archiver, as in a pod.
+  # Additional volumes for the archivers, as in a pod spec.
   extraVolumes: []
-  # The mounts of those volumes, as in a container.
+  # The mounts for those volumes, as in a container spec.
   extraVolumeMounts: []
-  # More labels of an archiver's pod.
+  # Additional labels for the archiver pods.
   podLabels: {}
-  # Annotations of an archiver's pod.
+  # Annotations for the archiver pods.
   podAnnotations: {}
-  # Requests and limits of an archiver.
+  # Resource requests and limits for each archiver.
   resources:
     requests:
       cpu: 100m
       memory: 200Mi
 
-# Whether members keep off each other's nodes: preferred, required or none.
+# Whether members must run on separate nodes: preferred, required or none.
 antiAffinity: preferred
-# More affinity of the members; a podAntiAffinity replaces antiAffinity, and all pods get the nodeAffinity.
+# Additional affinity for the members. A podAntiAffinity replaces antiAffinity, and a nodeAffinity applies to
+# all pods.
 affinity: {}
-# How to spread the pods; a constraint without a labelSelector gets the members'.
+# How to spread the pods. A constraint without a labelSelector selects the members.
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: topology.kubernetes.io/zone
     whenUnsatisfiable: ScheduleAnyway
-# Labels that the nodes of all pods must have.
+# The node selector for all pods.
 nodeSelector: {}
-# Taints that all pods tolerate.
+# The tolerations for all pods.
 tolerations: []
-# The priority class of all pods.
+# The priority class for all pods.
 priorityClassName: ""
-# More annotations of the members' pods.
+# Additional annotations for the member pods.
 podAnnotations: {}
-# More labels of the members' pods.
+# Additional labels for the member pods.
 podLabels: {}
 
-# In each part, enabled is true, false, or auto: when the cluster knows monitoring.coreos.com/v1.
+# In each section, enabled is true, false or auto. auto enables it if the cluster supports
+# monitoring.coreos.com/v1.
 monitoring:
   serviceMonitor:
-    # Whether to have the Prometheus operator scrape the members: true, false or auto.
+    # Whether the Prometheus operator scrapes the members: true, false or auto.
     enabled: auto
-    # How often to scrape; empty is Prometheus' default.
+    # The scrape interval. If empty, the Prometheus default is used.
     interval: ""
-    # More labels, for a Prometheus that selects by them.
+    # Additional labels, for Prometheus to select on.
     labels: {}
   prometheusRule:
     # Whether to install the alerts: true, false or auto. They cover all releases that a Prometheus scrapes.
     enabled: auto
-    # More labels, for a Prometheus that selects by them.
+    # Additional labels, for Prometheus to select on.
     labels: {}
   dashboard:
     # Whether to install the Grafana dashboard as a ConfigMap: true, false or auto.
@@ -259,44 +264,45 @@ monitoring:
     annotations: {}
 
 tls:
-  # Whether to encrypt connections and to authenticate members. It needs existingSecret or certManager.
+  # Whether to encrypt connections and authenticate members. Requires existingSecret or certManager.
   enabled: false
   # An existing secret with tls.crt, tls.key and ca.crt. `helm install --dry-run` prints the names that the
-  # certificate needs.
+  # certificate must include.
   existingSecret: ""
-  # An existing secret whose ca.crt has the CAs to trust, in place of that in the certificate's secret. To
-  # change the CA without downtime, put both here first.
+  # An existing secret whose ca.crt contains the trusted CAs, overriding the ca.crt in the certificate's
+  # secret. To rotate the CA without downtime, first put both CAs here.
   trustedCASecret: ""
-  # An existing secret with gossip.key; empty makes one. Set it where Helm cannot read the Kubernetes cluster,
-  # such as in Argo CD: otherwise each sync would make another key.
+  # An existing secret with gossip.key. If empty, a key is generated. Set it if Helm cannot read the
+  # Kubernetes cluster, as in Argo CD, where each sync would otherwise generate a new key.
   gossipKeySecret: ""
-  # Whether clients need a certificate of the same CA, whose common name is then their user. With optional,
-  # clients without one are served too.
+  # Whether clients must present a certificate from the same CA, whose common name is then the user name. With
+  # "optional", clients without a certificate are also accepted.
   clientCertAuth: false
-  # The common names of clients that may change the members or the leader. Members always may.
+  # The common names of clients allowed to change the membership or the leader. Members are always allowed.
   adminNames: []
-  # Whether plaintext is accepted, too: for the upgrade with which a running release changes to TLS.
+  # Whether plaintext connections are also accepted. Use it for the upgrade that switches a running release to
+  # TLS.
   allowPlaintext: false
   certManager:
-    # Whether cert-manager makes the secret.
+    # Whether cert-manager creates the secret.
     enabled: false
-    # Who issues the certificate, as {name, kind, group}.
+    # The certificate issuer, as {name, kind, group}.
     issuerRef: {}
 
 auth:
-  # An existing secret with the password for the preStop hook, backups and `helm test`; empty is no user. It
-  # does not turn access control on.
+  # An existing secret with the password for the preStop hook, backups and `helm test`. If empty, they do not
+  # authenticate. Setting it does not enable access control.
   existingSecret: ""
   # The key of the password in that secret.
   passwordKey: password
-  # The user with that password. The hook and backups need the role root.
+  # The user that the password belongs to. The hook and backups require the root role.
   user: root
-  # Whether a Job creates that user, the users, roles and quotas below, and turns access control on. It runs in
-  # each installation and upgrade. A new cluster takes no keys until then.
+  # Whether a Job creates that user and the users, roles and quotas below, and enables access control. It runs
+  # on every installation and upgrade. A new cluster does not accept keys until it has run.
   apply: false
-  # More users by name, each with its password in that secret: {shop: {passwordKey: shop, roles: [app]}}.
+  # Additional users by name, each with a password in that secret: {shop: {passwordKey: shop, roles: [app]}}.
   users: {}
-  # Roles by name, as for `mokv auth apply`: {app: [{access: readwrite, prefix: app/}]}.
+  # Roles by name, in the format of `mokv auth apply`: {app: [{access: readwrite, prefix: app/}]}.
   roles: {}
   # Quotas by prefix, in bytes or with a unit: {app/: 500Mi}.
   quotas: {}
