@@ -218,7 +218,7 @@ archive:
       cpu: 100m
       memory: 200Mi
 
-# Whether members must run on separate nodes: preferred, required or none.
+# Whether members run on separate nodes: preferred, required or none.
 antiAffinity: preferred
 # Additional affinity for the members. A podAntiAffinity replaces antiAffinity, and a nodeAffinity applies to
 # all pods.
