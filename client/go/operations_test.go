@@ -1,6 +1,7 @@
 package mokv
 
 import (
+	"context"
 	"errors"
 	"math"
 	"math/big"
@@ -70,12 +71,49 @@ func TestTheErrorsOfOperationsKeepTheirStatus(t *testing.T) {
 func TestAnAddWithAnUnknownOutcomeIsNotRepeated(t *testing.T) {
 	test(t, clientv3.Config{}, func(f *fixture) {
 		stream := f.open(f.Context())
+		before := f.unaryCalls.Load()
 		go func() {
 			<-stream.messages
 			stream.status <- nil
 		}()
 		if _, err := Add(f.Context(), f.client, "k", 1); status.Code(err) != codes.Unavailable {
 			f.Errorf("got %v", err)
+		}
+		if f.unaryCalls.Load() != before {
+			f.Error("the add was repeated")
+		}
+	})
+}
+
+func TestAUnaryAddIsRetriedOnlyIfItHadNoEffect(t *testing.T) {
+	for _, code := range []codes.Code{codes.Canceled, codes.DeadlineExceeded, codes.Unavailable} {
+		test(t, clientv3.Config{}, func(f *fixture) {
+			f.unaryFailures <- status.Error(codes.Unavailable, notServing)
+			f.unaryFailures <- status.Error(code, "a proxy has given up")
+			ctx, cancel := context.WithTimeout(f.Context(), time.Hour)
+			defer cancel()
+
+			if _, err := Add(ctx, f.client, "k", 1); status.Code(err) != code || f.unaryCalls.Load() != 2 {
+				f.Errorf("%v: got %v after %d calls", code, err, f.unaryCalls.Load())
+			}
+		})
+	}
+}
+
+// A lateContext ends a second after the deadline that it reports, as if its timer were delayed.
+type lateContext struct{ context.Context }
+
+func (c lateContext) Deadline() (time.Time, bool) {
+	deadline, ok := c.Context.Deadline()
+	return deadline.Add(-time.Second), ok
+}
+
+func TestAUnaryAddPastItsDeadlineReturnsTheErrorOfItsContext(t *testing.T) {
+	test(t, clientv3.Config{}, func(f *fixture) {
+		ctx, cancel := context.WithTimeout(f.Context(), time.Second)
+		defer cancel()
+		if _, err := Add(lateContext{ctx}, f.client, "k", 1); err != context.DeadlineExceeded || f.unaryCalls.Load() != 0 {
+			f.Errorf("got %v after %d calls", err, f.unaryCalls.Load())
 		}
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -76,10 +77,27 @@ func (r *router) Txn(ctx context.Context, request *pb.TxnRequest, opts ...grpc.C
 	return r.send(ctx, txnField, request, opts, r.KVClient.Txn)
 }
 
-// extendedTxn makes the unary call of a transaction with mökv's operations.
+// extendedTxn sends a transaction with mökv's operations as a unary call.
+//
+// etcd's interceptor retries even a write after CANCELLED or DEADLINE_EXCEEDED, for example from a
+// proxy, unless the context has ended. An add would then count twice, so such a status cancels the
+// call's context.
 func (r *router) extendedTxn(ctx context.Context, request *pb.TxnRequest, opts ...grpc.CallOption) (*pb.TxnResponse, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	preventRetry := grpc.OnFinish(func(err error) {
+		// gRPC sends nothing after the deadline, and the retries end with the context's own error.
+		if deadline, ok := ctx.Deadline(); ok && !time.Now().Before(deadline) {
+			return
+		}
+		if code := status.Code(err); code == codes.Canceled || code == codes.DeadlineExceeded {
+			cancel()
+		}
+	})
+
 	response := new(pb.TxnResponse)
-	if err := r.conn.Invoke(ctx, extendedTxnMethod, request, response, opts...); err != nil {
+	if err := r.conn.Invoke(ctx, extendedTxnMethod, request, response, append(slices.Clip(opts), preventRetry)...); err != nil {
 		return nil, err
 	}
 	return response, nil

@@ -41,6 +41,8 @@ type fixture struct {
 	streams chan *serverStream
 	// unaryCalls counts the calls that have reached the server.
 	unaryCalls atomic.Int64
+	// unaryFailures has the errors for the next unary calls. Further calls succeed.
+	unaryFailures chan error
 }
 
 // A serverStream is the server's end of a pipeline.
@@ -65,7 +67,7 @@ type outcome struct {
 // test runs body in a bubble, with a client that has config.
 func test(t *testing.T, config clientv3.Config, body func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &fixture{T: t, streams: make(chan *serverStream, 100)}
+		f := &fixture{T: t, streams: make(chan *serverStream, 100), unaryFailures: make(chan error, 10)}
 		listener := bufconn.Listen(1 << 20)
 		server := grpc.NewServer(grpc.UnknownServiceHandler(f.serve))
 		go server.Serve(listener)
@@ -89,12 +91,8 @@ func test(t *testing.T, config clientv3.Config, body func(*fixture)) {
 }
 
 func (f *fixture) serve(_ any, stream grpc.ServerStream) error {
-	method, _ := grpc.MethodFromServerStream(stream)
-	switch method {
-	case pipelineMethod:
+	if method, _ := grpc.MethodFromServerStream(stream); method == pipelineMethod {
 		return f.servePipeline(stream)
-	case extendedTxnMethod:
-		return status.Error(codes.Unimplemented, "unknown service mokv.v1.KV")
 	}
 
 	var request pb.RangeRequest
@@ -105,9 +103,15 @@ func (f *fixture) serve(_ any, stream grpc.ServerStream) error {
 		<-stream.Context().Done()
 		return nil
 	}
+
 	f.unaryCalls.Add(1)
-	// All responses have their header in the same field.
-	return stream.SendMsg(&pb.PutResponse{Header: &pb.ResponseHeader{Revision: viaUnary}})
+	select {
+	case err := <-f.unaryFailures:
+		return err
+	default:
+		// All responses have their header in the same field.
+		return stream.SendMsg(&pb.PutResponse{Header: &pb.ResponseHeader{Revision: viaUnary}})
+	}
 }
 
 func (f *fixture) servePipeline(stream grpc.ServerStream) error {
