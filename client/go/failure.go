@@ -7,14 +7,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// notServing is the message of a member that rejects calls which others may serve. etcd's client
-// repeats even a write after it.
+// notServing is the message with which a member rejects calls that other members may serve. etcd's
+// client retries even a write after it.
 const notServing = "there is no connection available"
 
-// needsUnaryCall reports whether a call that failed in a pipeline is repeated as a unary call. That
-// call has etcd's further retries, and returns the final error.
+// needsUnaryCall reports whether a call that failed in a pipeline is retried as a unary call. That
+// call follows etcd's retry policy, and returns the final error.
 //
-// Unlike etcd's interceptor, it never repeats a write after DEADLINE_EXCEEDED, since that write may
+// Unlike etcd's interceptor, it never retries a write after DEADLINE_EXCEEDED, since that write may
 // have been applied.
 func needsUnaryCall(failure *status.Status, isRead bool) bool {
 	switch failure.Code() {

@@ -17,25 +17,25 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// The errors of mökv's operations, beside those of a transaction. Test for them with [errors.Is].
-// After each of them, nothing was changed.
+// [Add], [PutWithTTL] and [GetAndRenew] return these errors in addition to those of a transaction.
+// Test for them with [errors.Is]. All of them leave the store unchanged.
 var (
 	// ErrUnsupported means that the server is etcd or an older mökv, or that the cluster's upgrade
-	// is not finalized. The error's text says which.
+	// is not finalized. The error message states the cause.
 	ErrUnsupported = errors.New("mokv: the server does not support this operation")
-	// ErrNotWrapped means that the KV does not lead to a client on which [Wrap] was called, or that
-	// a wrapper in between rewrites transactions, as etcd's leasing package does.
+	// ErrNotWrapped means that [Wrap] was not called on the underlying client, or that a wrapper,
+	// such as etcd's leasing package, rewrites transactions.
 	ErrNotWrapped = errors.New("mokv: the KV did not pass the operation on; call mokv.Wrap on its client")
-	// ErrNotANumber means that the value of the key is no signed 64-bit decimal integer.
+	// ErrNotANumber means that the key's value is not a signed 64-bit decimal integer.
 	ErrNotANumber = errors.New("mokv: the value is not a number")
-	// ErrOverflow means that the sum does not fit into 64 bits.
+	// ErrOverflow means that the sum does not fit in 64 bits.
 	ErrOverflow = errors.New("mokv: the sum overflows")
 )
 
-// An AddOption changes the meaning of an [Add].
+// An AddOption configures an [Add].
 type AddOption func(*addOptions)
 
-// addOptions has nil for each option that was not given.
+// addOptions holds the options of an add. Unset options are nil.
 type addOptions struct {
 	min, max *int64
 	ttl      *time.Duration
@@ -57,22 +57,22 @@ func WithTTL(ttl time.Duration) AddOption {
 	return func(options *addOptions) { options.ttl = &ttl }
 }
 
-// AddResponse is the outcome of an [Add].
+// AddResponse is the result of an [Add].
 type AddResponse struct {
 	Header *pb.ResponseHeader
 	// Added is false if the sum would have been out of bounds.
 	Added bool
-	// Value is the sum, or the unchanged number if Added is false.
+	// Value is the sum, or the key's current value if Added is false.
 	Value int64
 }
 
-// Add atomically adds amount to the decimal number in key. A missing key counts as 0, and an
-// existing one keeps its lease.
+// Add atomically adds amount to the decimal integer stored at key. A missing key counts as 0, and
+// an existing key keeps its lease.
 //
-// kv is a client on which [Wrap] was called, or a wrapper of its KV. A namespace applies to key.
+// kv must be a client passed to [Wrap], or a wrapper of its KV. A namespace applies to key.
 //
-// An add that fails with UNAVAILABLE or with its context's error may have been applied. It is not
-// repeated, because it would then count twice.
+// An add that fails with UNAVAILABLE, a timeout or a cancellation may have been applied. It is not
+// retried, because it could then count twice.
 func Add(ctx context.Context, kv clientv3.KV, key string, amount int64, opts ...AddOption) (*AddResponse, error) {
 	var options addOptions
 	for _, opt := range opts {
@@ -102,8 +102,8 @@ func Add(ctx context.Context, kv clientv3.KV, key string, amount int64, opts ...
 func (o addOptions) txn(key []byte, amount int64) *pb.TxnRequest {
 	txn := &pb.TxnRequest{Success: []*pb.RequestOp{addOperation(key, amount, o.ttl)}}
 
-	// Comparisons are strict, so each is with the first number whose sum is out of bounds. If that
-	// lies beyond the far end of the integers, every number passes.
+	// Comparisons are strict, so each compares with the first number whose sum is out of bounds. If
+	// no int64 violates a bound, its comparison is omitted.
 	if o.min != nil {
 		if limit, overflow := clampedSum(*o.min, amount, -1); overflow >= 0 {
 			txn.Compare = append(txn.Compare, compareNumber(key, pb.Compare_GREATER, limit))
@@ -137,11 +137,11 @@ func clampedSum(bound, amount, step int64) (sum int64, overflow int) {
 	}
 }
 
-// PutWithTTL puts a key that expires after ttl, rounded up to whole seconds, unless it is put again
-// or renewed. The key gets a lease of its own, so opts must have neither WithLease nor
+// PutWithTTL writes a key that expires after ttl, rounded up to whole seconds, unless it is written
+// again or renewed. The key gets its own lease, so opts must not include WithLease or
 // WithIgnoreLease.
 //
-// kv is a client on which [Wrap] was called, or a wrapper of its KV. A namespace applies to key.
+// kv must be a client passed to [Wrap], or a wrapper of its KV. A namespace applies to key.
 func PutWithTTL(
 	ctx context.Context, kv clientv3.KV, key, value string, ttl time.Duration, opts ...clientv3.OpOption,
 ) (*clientv3.PutResponse, error) {
@@ -154,20 +154,20 @@ func PutWithTTL(
 	return &clientv3.PutResponse{Header: response.Header, PrevKv: response.Responses[0].GetResponsePut().GetPrevKv()}, nil
 }
 
-// RenewResponse is the outcome of a [GetAndRenew].
+// RenewResponse is the result of a [GetAndRenew].
 type RenewResponse struct {
 	Header *pb.ResponseHeader
 	// Kv is nil if the key does not exist.
 	Kv *mvccpb.KeyValue
-	// TTL is the time that the key has left, or 0 if it does not exist or does not expire.
+	// TTL is the key's remaining time to live, or 0 if it does not exist or does not expire.
 	TTL time.Duration
 }
 
-// GetAndRenew reads a key and restarts the TTL of its lease, in one commit. It needs permission to
-// write all keys of that lease. Like a write, it is not repeated if its member fails, but the caller
-// can safely do so.
+// GetAndRenew atomically reads a key and restarts the TTL of its lease. It requires permission to
+// write all keys attached to that lease. Like a write, it is not retried if its member fails, but
+// the caller can safely retry it.
 //
-// kv is a client on which [Wrap] was called, or a wrapper of its KV. A namespace applies to key.
+// kv must be a client passed to [Wrap], or a wrapper of its KV. A namespace applies to key.
 func GetAndRenew(ctx context.Context, kv clientv3.KV, key string) (*RenewResponse, error) {
 	response, err := commitExtended(ctx, kv, clientv3.OpGet(key), func(standIn *pb.RequestOp) *pb.TxnRequest {
 		return &pb.TxnRequest{Success: []*pb.RequestOp{renewOperation(standIn.GetRequestRange().Key), standIn}}
@@ -188,8 +188,8 @@ func GetAndRenew(ctx context.Context, kv clientv3.KV, key string) (*RenewRespons
 	return renewed, nil
 }
 
-// extensionError adds the matching error of this package to the failure of one of mökv's
-// operations. It must run below etcd's KV, which drops the reason from the errors that it knows.
+// extensionError wraps the failure of one of mökv's operations in this package's matching error. It
+// must run below etcd's KV, which drops the reason from the errors that it recognises.
 func extensionError(err error) error {
 	if err == nil {
 		return nil

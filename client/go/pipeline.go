@@ -26,28 +26,28 @@ const (
 	openTimeout = 2 * time.Second
 	// checkInterval is the interval at which a pipeline checks its age and its progress.
 	checkInterval = 250 * time.Millisecond
-	// A member counts as hanging if calls have waited through stallChecks checks without a message.
+	// A member is considered stalled if calls wait for stallChecks checks without any message.
 	stallChecks = 4
 )
 
 type pipelineState int
 
 const (
-	// An opening pipeline takes no calls before the server has sent its limits. So no call is lost
-	// on a server or proxy that lacks the service.
+	// An opening pipeline accepts no calls until the server has sent its limits, so that no call is
+	// lost on a server or proxy that does not support the service.
 	opening pipelineState = iota
 	active
-	// A retired pipeline takes no calls, and ends its requests. It still delivers results.
+	// A retired pipeline accepts no calls and half-closes its stream, but still delivers results.
 	retired
 )
 
-// A pipeline is one stream of mokv.v1.Pipeline, which stays at one member.
+// A pipeline is one stream of mokv.v1.Pipeline, connected to one member.
 //
 //	push ──> queue ── the sender is free ──> sent ── a result ──> the caller
 //	           │ the stream ends               │ the stream ends
 //	         unary                  unary if it is a read, or after is_last; otherwise UNAVAILABLE
 //
-// Three goroutines run it: run receives, send sends, and supervise watches the time.
+// Three goroutines run it: run receives, send sends, and supervise enforces the timeouts.
 type pipeline struct {
 	pool     *pool
 	openedAt time.Time
@@ -109,7 +109,7 @@ func (p *pipeline) send(ctx context.Context, stream grpc.ClientStream) {
 		// Go runs a woken goroutine next. Without a yield, each message would have a single call.
 		runtime.Gosched()
 
-		// The receiver learns the cause of any failure here.
+		// If sending fails, RecvMsg reports the cause to the receiver.
 		message, isLast := p.takeQueue()
 		if len(message) > 0 && stream.SendMsg(message) != nil {
 			return
@@ -181,7 +181,7 @@ func (p *pipeline) handle(message pipelineResponse) {
 	}
 
 	for _, result := range message.results {
-		// A read is missing here if it was repeated during a stall.
+		// A read is missing here if it was retried during a stall.
 		if c, ok := p.sent[result.id]; ok {
 			delete(p.sent, result.id)
 			p.deliver(c, result)
@@ -268,10 +268,10 @@ func (p *pipeline) end(cause error) {
 	clear(p.sent)
 }
 
-// The callers of the methods below hold the pool's mutex.
+// The methods below require the pool's mutex to be held.
 
-// hasSpace reports whether the server would take c at once. A server replenishes the flow-control
-// window in steps, so only half of it is certain to be available.
+// hasSpace reports whether the server would accept c immediately. A server replenishes the
+// flow-control window in steps, so only half of it is certain to be available.
 func (p *pipeline) hasSpace(c *call) bool {
 	return p.state == active &&
 		len(p.queue)+len(p.sent) < p.limits.calls &&
@@ -294,7 +294,7 @@ func (p *pipeline) push(c *call) {
 }
 
 // deliver passes a result to its caller. A pipeline bypasses etcd's interceptor, so a failure that
-// the interceptor would retry is repeated as a unary call.
+// the interceptor would retry is retried as a unary call.
 func (p *pipeline) deliver(c *call, result result) {
 	if result.field == c.field {
 		p.pool.pause = 0
@@ -318,8 +318,8 @@ func (p *pipeline) deliver(c *call, result result) {
 	}
 }
 
-// handBack makes the callers of all queued calls, and of the sent ones that are safe to repeat, use
-// unary calls.
+// handBack makes the callers of all queued calls, and of the sent calls that are safe to retry,
+// fall back to unary calls.
 func (p *pipeline) handBack(isSafe func(*call) bool) {
 	for _, c := range p.queue {
 		p.finish(c, nil, errUnary)

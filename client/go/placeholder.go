@@ -1,13 +1,13 @@
 package mokv
 
-// mökv's operations must pass through the program's wrappers of the KV, or they would escape a
+// mökv's operations must pass through the application's wrappers of the KV, or they would escape a
 // namespace. But those wrappers know only etcd's operations. So an operation travels down as a
 // placeholder, and the router below the wrappers replaces it:
 //
 //	Add ──> If(false).Then(Put("n")) ──> namespace ──> If(false).Then(Put("app/n")) ──> router
 //	 └─────────────────────────── the context ──────────────────────────────────────────> add to "app/n"
 //
-// If no router gets the placeholder, it reaches the server, where its condition makes it harmless.
+// Without a router, the server gets the placeholder, whose false condition makes it a no-op.
 
 import (
 	"context"
@@ -22,7 +22,7 @@ import (
 type replacement struct {
 	// standIn is the operation of the placeholder, before any wrapper has changed it.
 	standIn clientv3.Op
-	// build returns the real transaction, given the stand-in as the wrappers have left it.
+	// build returns the real transaction, given the stand-in as rewritten by the wrappers.
 	build  func(standIn *pb.RequestOp) *pb.TxnRequest
 	isUsed atomic.Bool
 }
@@ -55,7 +55,7 @@ func commitExtended(
 	}
 }
 
-// replacePlaceholder returns the transaction that request stands for, or nil if it is no
+// replacePlaceholder returns the transaction that request stands for, or nil if it is not a
 // placeholder. A wrapper may use the same context for transactions of its own, or add conditions
 // that a replacement would drop, so the shape must be exact.
 func replacePlaceholder(ctx context.Context, request *pb.TxnRequest) *pb.TxnRequest {

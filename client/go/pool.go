@@ -22,24 +22,25 @@ const (
 	maxPause = time.Minute
 )
 
-// A pool has the pipelines for one set of metadata, and opens them on demand.
+// A pool manages the pipelines for one set of metadata, and opens them on demand.
 //
 // A call never waits for a pipeline, or for space in one. It is sent as a unary call instead, and
 // another pipeline opens for later calls. So slow calls cannot hold up the others.
 type pool struct {
 	client *clientv3.Client
-	// ctx has the metadata of the streams.
+	// ctx carries the metadata of the streams.
 	ctx context.Context
 
 	// mu guards the fields below, and the state of the pipelines.
 	mu sync.Mutex
-	// pipelines has the oldest first.
+	// pipelines is ordered from oldest to newest.
 	pipelines   []*pipeline
 	pause       time.Duration
 	pausedUntil time.Time
 }
 
-// A call is a request in a pipeline. It stays there until its result, even if its caller has left.
+// A call is a request in a pipeline. It stays there until its result arrives, even if its caller
+// has stopped waiting.
 type call struct {
 	field   protowire.Number
 	request []byte
@@ -127,7 +128,7 @@ func (c *call) isAbandoned() bool {
 	}
 }
 
-// size returns an upper bound of the bytes that c takes in its stream.
+// size returns an upper bound on the bytes that c occupies in its stream.
 func (c *call) size() int {
 	return len(c.request) + maxEnvelopeBytes
 }

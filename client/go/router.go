@@ -25,26 +25,26 @@ const (
 	// maxListedKeys is the highest limit of a pipelined list. A long response would delay the
 	// results behind it.
 	maxListedKeys = 100
-	// maxAverageReadBytes is the value of readBytes above which reads are unary calls. Large values
+	// maxAverageReadBytes is the threshold for readBytes above which reads are unary. Large values
 	// gain nothing in a pipeline, and would all come from one member.
 	maxAverageReadBytes = 16 << 10
 )
 
-// errUnary means that a request must be sent as a unary call. It is a read, or has had no effect.
+// errUnary means that a request must be sent as a unary call. It is a read, or was not applied.
 var errUnary = errors.New("mokv: the request needs a unary call")
 
-// A router lies below etcd's KV, and sends each request through a pipeline or as a unary call.
+// A router sits below etcd's KV, and sends each request through a pipeline or as a unary call.
 type router struct {
 	// KVClient makes the unary calls, with etcd's retries and token refreshes.
 	pb.KVClient
 	conn *grpc.ClientConn
 
-	// The metadata of a stream is fixed, so requests that require a leader have their own.
+	// The metadata of a stream is fixed, so requests that require a leader use separate streams.
 	plain, withLeader *pool
 
-	// inFlight counts the open requests that suit a pipeline, however they were sent.
+	// inFlight counts the pending requests that are eligible for a pipeline, even if sent as unary.
 	inFlight atomic.Int64
-	// readBytes is the moving average of the size of the values that those requests read.
+	// readBytes is the moving average of the value bytes returned by the eligible reads.
 	readBytes atomic.Int64
 }
 
@@ -109,8 +109,8 @@ type messagePointer[T any] interface {
 	proto.Message
 }
 
-// send sends a request through a pipeline if it suits one, and otherwise with unary. In a pipeline,
-// field selects the method.
+// send sends a request through a pipeline if it is eligible, and otherwise by calling unary. In a
+// pipeline, field selects the method.
 func (r *router) send[Request proto.Message, T any, Response messagePointer[T]](
 	ctx context.Context, field protowire.Number, request Request, opts []grpc.CallOption,
 	unary func(context.Context, Request, ...grpc.CallOption) (Response, error),
@@ -150,7 +150,7 @@ func (r *router) send[Request proto.Message, T any, Response messagePointer[T]](
 	return response, nil
 }
 
-// poolFor returns the pipelines that have the metadata of ctx, or nil if there are none.
+// poolFor returns the pool for the metadata of ctx, or nil if that metadata cannot be pipelined.
 func (r *router) poolFor(ctx context.Context) *pool {
 	md, _ := metadata.FromOutgoingContext(ctx)
 	switch {
@@ -189,8 +189,8 @@ func decodeResponse(encoded []byte, response proto.Message, maxBytes int) error 
 	return nil
 }
 
-// valueBytes returns the size of the values that a response has read. proto.Size would cache its
-// result in the response, which would then fail the reflect.DeepEqual of a caller.
+// valueBytes returns the total size of the values in a read's response. proto.Size would cache its
+// result in the response, which would break a caller's reflect.DeepEqual.
 func valueBytes(response proto.Message) (size int) {
 	switch response := response.(type) {
 	case *pb.RangeResponse:
@@ -205,8 +205,8 @@ func valueBytes(response proto.Message) (size int) {
 	return size
 }
 
-// mayReturnMany reports whether a response to request can have more than maxListedKeys keys of one
-// range.
+// mayReturnMany reports whether a response to request can contain more than maxListedKeys keys from
+// one range.
 func mayReturnMany(request proto.Message) bool {
 	switch request := request.(type) {
 	case *pb.RangeRequest:
@@ -221,7 +221,7 @@ func mayReturnMany(request proto.Message) bool {
 	}
 }
 
-// onlyReads reports whether request changes nothing, so that it is always safe to repeat.
+// onlyReads reports whether request changes nothing, so that it is always safe to retry.
 func onlyReads(request proto.Message) bool {
 	switch request := request.(type) {
 	case *pb.RangeRequest:

@@ -1,8 +1,8 @@
 package mokv
 
-// This file encodes the messages of proto/mokv/v1/pipeline.proto and kv.proto by hand. Generated
-// code would register their names for the whole program, and clash with a copy that the program has
-// generated itself. The messages inside them are etcd's own.
+// This file encodes the messages of proto/mokv/v1/pipeline.proto and txn.proto directly. Generated
+// code would register their names globally, and conflict with any copy that the application has
+// generated itself. The nested messages use etcd's own types.
 
 import (
 	"iter"
@@ -45,7 +45,7 @@ const (
 	windowBytesField = 3
 )
 
-// The field numbers of kv.proto. etcd's messages carry those from 100 on as unknown fields.
+// The field numbers of txn.proto. etcd's types carry fields 100 and above as unknown fields.
 const (
 	numberField = 100 // Compare
 	putTTLField = 100 // PutRequest
@@ -96,7 +96,7 @@ type limits struct {
 	windowBytes int
 }
 
-// A result has the encoded response or status of a call, and its field number.
+// A result holds the encoded response or status of a call, and its field number.
 type result struct {
 	id      uint64
 	field   protowire.Number
@@ -194,7 +194,7 @@ func decodeExtension(response *pb.ResponseOp, operation, integer protowire.Numbe
 	return value, d.err
 }
 
-// extend gives one of etcd's messages encoded fields that its type lacks.
+// extend attaches encoded fields to one of etcd's messages, whose type does not declare them.
 func extend[M proto.Message](message M, fields []byte) M {
 	message.ProtoReflect().SetUnknown(fields)
 	return message
@@ -224,7 +224,7 @@ type decoder struct {
 	err error
 }
 
-// A field has its value in varint or bytes, depending on its wire type.
+// A field holds its value in varint or bytes, depending on its wire type.
 type field struct {
 	number protowire.Number
 	varint uint64
@@ -257,7 +257,7 @@ func (d *decoder) fields(message []byte) iter.Seq[field] {
 	}
 }
 
-// find returns the last field with a number, or the zero field.
+// find returns the last field with the given number, or the zero field.
 func (d *decoder) find(message []byte, number protowire.Number) (found field) {
 	for f := range d.fields(message) {
 		if f.number == number {

@@ -1,4 +1,4 @@
-// Ratelimit allows a user three requests a minute, however many servers count them.
+// Ratelimit allows a user three requests per minute, across any number of application servers.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// Sessions stores a session that expires once it is not used.
+// Sessions stores a session that expires when it is left idle.
 package main
 
 import (
@@ -37,7 +37,7 @@ func main() {
 		log.Fatal(err)
 	}
 
-	// Each request of the user reads the session, and restarts its TTL.
+	// Each request from the user reads the session and restarts its TTL.
 	session, err := mokv.GetAndRenew(ctx, client, key)
 	if err != nil {
 		log.Fatal(err)
