@@ -30,6 +30,8 @@ var (
 	ErrNotANumber = errors.New("mokv: the value is not a number")
 	// ErrOverflow means that the sum does not fit in 64 bits.
 	ErrOverflow = errors.New("mokv: the sum overflows")
+	// ErrInvalidBounds means that the minimum of an add is greater than its maximum.
+	ErrInvalidBounds = errors.New("mokv: the minimum is greater than the maximum")
 )
 
 // An AddOption configures an [Add].
@@ -77,6 +79,9 @@ func Add(ctx context.Context, kv clientv3.KV, key string, amount int64, opts ...
 	var options addOptions
 	for _, opt := range opts {
 		opt(&options)
+	}
+	if options.min != nil && options.max != nil && *options.min > *options.max {
+		return nil, ErrInvalidBounds
 	}
 
 	response, err := commitExtended(ctx, kv, clientv3.OpPut(key, ""), func(standIn *pb.RequestOp) *pb.TxnRequest {

@@ -86,6 +86,7 @@ func TestAdd(t *testing.T) {
 			{"n", math.MinInt64, options{mokv.WithMax(0)}, true, math.MinInt64, nil},
 			{"n", -1, options{mokv.WithMin(math.MinInt64)}, false, math.MinInt64, nil},
 			{"n", -1, nil, false, 0, mokv.ErrOverflow},
+			{"n", 1, options{mokv.WithMin(2), mokv.WithMax(1)}, false, 0, mokv.ErrInvalidBounds},
 			{"spaced", 1, options{mokv.WithMax(5)}, false, 5, nil},
 			{"text", 1, nil, false, 0, mokv.ErrNotANumber},
 			{"text", 1, options{mokv.WithMax(5)}, false, 0, mokv.ErrNotANumber},
