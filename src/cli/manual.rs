@@ -78,7 +78,7 @@ fn the_page_of_metrics_is_current() {
     // Each metric goes into the first section that lists a prefix of its name.
     const SECTIONS: [(&str, &[&str]); 7] = [
         ("Consensus", &["mokv_raft_", "mokv_peer_", "mokv_foreign_", "mokv_slow"]),
-        ("Calls", &["mokv_rpc_", "mokv_capacity_"]),
+        ("Requests", &["mokv_rpc_", "mokv_capacity_"]),
         ("The log, snapshots and the disk", &["mokv_wal_", "mokv_snapshot_", "mokv_disk_"]),
         ("Discovery", &["mokv_gossip_"]),
         ("Certificates", &["mokv_tls_"]),
@@ -170,7 +170,7 @@ fn etcd_messages() -> String {
         .iter()
         .map(|(message, reason_names)| format!("| {message} | {} |\n", reason_names.join(", ")));
     let head = "| message in etcd's API | reason |\n|---|---|";
-    format!("\n## Messages of etcd\n\n{head}\n{}", String::from_iter(rows))
+    format!("\n## etcd error messages\n\n{head}\n{}", String::from_iter(rows))
 }
 
 fn metrics_table(heading: &str, rows: impl Iterator<Item = String>) -> String {

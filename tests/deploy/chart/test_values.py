@@ -191,12 +191,12 @@ class Values(unittest.TestCase):
 
     def test_the_manual_lists_all_values(self):
         page = (values.CHART.parents[1] / "docs/reference/chart-values.md").read_text()
-        again = "run: tests/deploy/chart/values.py docs/reference/chart-values.md"
+        again = "run: python3 tests/deploy/chart/values.py docs/reference/chart-values.md"
         self.assertEqual(page, values.with_table(page), again)
 
     def test_the_schema_lists_all_settings_of_the_server(self):
         schema = (values.CHART / "values.schema.json").read_text()
-        again = "run: tests/deploy/chart/values.py docs/reference/chart-values.md"
+        again = "run: python3 tests/deploy/chart/values.py docs/reference/chart-values.md"
         self.assertEqual(schema, values.with_settings(schema), again)
 
     def test_the_chart_installs_the_version_that_is_built(self):

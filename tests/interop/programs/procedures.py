@@ -83,7 +83,7 @@ def change_passwords(box: Sandbox, users: str) -> None:
 def restore(box: Sandbox) -> None:
     """Restores the archive, and then a backup whose passwords are all lost."""
     from_file, from_archive = section("restore.md", "2.").split("For an archive")
-    by_archiver, by_certificate = section("security.md", "A lost root password").split("If no administrator")
+    by_archiver, by_certificate = section("security.md", "Reset a lost root password").split("If no administrator")
     succeed(box, "mokv delete app/ --prefix")
     revision = max(write(box, key, value) for key, value in KEYS.items())
 

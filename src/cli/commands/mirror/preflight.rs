@@ -160,7 +160,7 @@ async fn read_own_checkpoint(
         Ok(response) => Ok(response.pairs().next().cloned()),
         Err(error) if error.is_unsupported() => Err(failed!(
             "the target cannot keep the versions of keys, so it must be mökv with a finalized upgrade: {error}; \
-             to move keys to etcd, see \"The way back\" in docs/migrate.md"
+             to move keys to etcd, see \"Move an application back\" in docs/migrate.md"
         )),
         Err(error) if error.is_permission_denied() => Err(CliError::from(error).with_remedy(
             format_args!("the mirror must read and write its checkpoint {}", quote(key)),

@@ -176,7 +176,7 @@ pub(crate) fn help() -> String {
     format!(
         "Start a server with etcd's flags. Each flag has an environment variable, such as ETCD_DATA_DIR.\n\n\
          Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\n\
-         Refused at the first start:\n{refused}\n\
+         Rejected at first startup:\n{refused}\n\
          Ignored, with a warning:\n{}",
         wrapped(table::IGNORED)
     )
@@ -196,6 +196,6 @@ pub(crate) fn manual() -> String {
     };
     section("Mapped", "meaning", table::MAPPED)
         + &section("Mapped, for security", "meaning", table::SECURITY)
-        + &section("Refused at the first start", "instead", table::UNSUPPORTED)
+        + &section("Rejected at first startup", "instead", table::UNSUPPORTED)
         + &format!("\n## Ignored, with a warning\n\n{}.\n", names(table::IGNORED))
 }
