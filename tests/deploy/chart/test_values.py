@@ -8,6 +8,7 @@ import values
 from rendering import EXTRAS, Refused, render
 
 SCHEMA = json.loads((values.CHART / "values.schema.json").read_text())
+REGENERATE = "run: target/tools/python-chart/bin/python tests/deploy/chart/values.py docs/reference/chart-values.md"
 
 # Bad values, and what the answer names.
 REFUSED = [
@@ -191,13 +192,11 @@ class Values(unittest.TestCase):
 
     def test_the_manual_lists_all_values(self):
         page = (values.CHART.parents[1] / "docs/reference/chart-values.md").read_text()
-        again = "run: python3 tests/deploy/chart/values.py docs/reference/chart-values.md"
-        self.assertEqual(page, values.with_table(page), again)
+        self.assertEqual(page, values.with_table(page), REGENERATE)
 
     def test_the_schema_lists_all_settings_of_the_server(self):
         schema = (values.CHART / "values.schema.json").read_text()
-        again = "run: python3 tests/deploy/chart/values.py docs/reference/chart-values.md"
-        self.assertEqual(schema, values.with_settings(schema), again)
+        self.assertEqual(schema, values.with_settings(schema), REGENERATE)
 
     def test_the_chart_installs_the_version_that_is_built(self):
         cargo = (values.CHART.parents[1] / "Cargo.toml").read_text()
