@@ -409,7 +409,7 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md");
         let page = std::fs::read_to_string(path).expect("the page exists");
         let row = page.lines().find(|line| line.starts_with("| TIME |")).expect("TIME has a row");
-        let (_, listed) = row.split_once("refuse").expect("the row lists the exceptions");
+        let (_, listed) = row.split_once("reject").expect("the row lists the exceptions");
 
         for setting in SETTINGS.iter().filter(|setting| setting.value_name == "TIME") {
             let name = setting.name;
