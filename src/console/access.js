@@ -35,7 +35,7 @@ async function showPage(kind, names, readItems) {
     const remark = items.length > MAX_ITEMS ? `and ${count(items.length - MAX_ITEMS)} more` : !items.length && "none";
     return h("tr", {}, h("td", {}, nameLabel(name)), h("td", {}, ...items.slice(0, MAX_ITEMS), h("span", { class: "muted" }, remark)));
   });
-  show(`${kind}-rows`, ...(rows.length ? await Promise.all(rows) : [emptyRow(2, `There are no ${from ? "further " : ""}${kind}s.`)]));
+  show(`${kind}-rows`, ...(rows.length ? await Promise.all(rows) : [emptyRow(2, `There are no ${from ? "more " : ""}${kind}s.`)]));
   pagers[kind].show(counted(names.length, kind), rest[PAGE_NAMES] ?? "");
 }
 
@@ -62,8 +62,8 @@ export function showAccess(signal) {
       showPage("user", users, async (name) => ((await call("auth/user/get", { name }, signal)).roles ?? []).map((it) => h("span", { class: "tag" }, nameLabel(it)))),
       showPage("role", roles, async (role) => ((await call("auth/role/get", { role }, signal)).perm ?? []).map(permissionLine)),
     ]);
-    show("access-state", h("span", { class: `state ${enabled ? "good" : "warn"}` }, enabled ? "Access control is on" : "Access control is off"));
-    show("access-note", isOwn && "You see your own user and roles. The role root sees all.");
+    show("access-state", h("span", { class: `state ${enabled ? "good" : "warn"}` }, enabled ? "Access control is enabled" : "Access control is disabled"));
+    show("access-note", isOwn && "Only your own user and roles are shown. Viewing all of them requires the root role.");
     show("access-error");
     byId("access", Element).classList.remove("failed");
   };

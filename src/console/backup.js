@@ -45,8 +45,8 @@ async function download(isStale, signal) {
   if (lastBytes !== DIGEST_BYTES) throw new Error("the backup ended before its checksum");
   const name = `backup-${new Date().toISOString().replace(/[-:]|\.\d+/g, "")}-${revision}${isStale ? "-stale" : ""}.mokv`;
   saveFile(name, [...blobs, ...parts]);
-  const caveat = isStale ? " It may lack acknowledged writes." : "";
-  showState(isStale ? "warn" : "good", `The backup has revision ${revisionText(revision)} and ${size(bytes)}.${caveat} Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
+  const caveat = isStale ? " It may be missing acknowledged writes." : "";
+  showState(isStale ? "warn" : "good", `Saved a backup of ${size(bytes)} at revision ${revisionText(revision)}.${caveat} Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
 }
 
 function showButtons() {
@@ -67,7 +67,7 @@ async function backUp(event) {
   } catch (error) {
     // The style sheet shows an offer only while there is no leader.
     const remedy = isStale
-      ? " If this member has restarted, stop it, and run mokv snapshot save FILE --data-dir=DIR."
+      ? " If this member has restarted, stop it and run mokv snapshot save FILE --data-dir=DIR."
       : " Without a quorum, choose Download stale backup.";
     if (signal.aborted) showState("accent", "No backup was saved. ");
     else showState("bad", `No backup was saved. ${describe(error)}`, h("span", { class: "offer" }, remedy));

@@ -34,7 +34,7 @@ export function toArray(bytes) {
  * @returns {Bytes}
  */
 export function utf8(text) {
-  if (!text.isWellFormed()) throw new SyntaxError("the text has half of a surrogate pair; remove it");
+  if (!text.isWellFormed()) throw new SyntaxError("the text contains an unpaired surrogate; remove it");
   return text.replace(/[^]{1,1024}/gu, (run) => String.fromCharCode(...encoder.encode(run)));
 }
 
@@ -168,7 +168,7 @@ export function write(value, notation) {
     return value.replace(/[^]/g, (byte, at) => hexByte(byte) + (at % 16 === 15 ? "\n" : " ")).trimEnd();
   }
   if (notation === "escaped") return valuePieces(value, notation).map((piece) => piece.text).join("");
-  if (!isText(value)) throw new SyntaxError("the value has control characters or mixed line endings, or is not UTF-8; edit it as Escaped or Hex");
+  if (!isText(value)) throw new SyntaxError("the value contains control characters or mixed line endings, or is not UTF-8; edit it as Escaped or Hex");
   return decoder.decode(toArray(withLf(value)));
 }
 
@@ -183,13 +183,13 @@ export function read(text, notation, hadCrlf = false) {
   if (notation === "text") return utf8(hadCrlf ? text.replaceAll("\n", "\r\n") : text);
   if (notation === "hex") {
     if (text.split(/\s+/).some((word) => word.length % 2 || /[^\da-f]/i.test(word))) {
-      throw new SyntaxError("the text is not hex; write two digits for each byte");
+      throw new SyntaxError("the text is not valid hex; enter two digits for each byte");
     }
     return text.replace(/\s+/g, "").replace(/../g, fromHex);
   }
   return utf8(text).replace(/\\(?:x([\da-fA-F]{2})|[^]?)/g, (escape, digits) => {
     const byte = digits ? fromHex(digits) : UNESCAPES.get(escape);
-    if (byte === undefined) throw new SyntaxError("unknown escape; write \\\\ for a backslash, or \\xNN for any byte");
+    if (byte === undefined) throw new SyntaxError("unknown escape sequence; enter \\\\ for a backslash, or \\xNN for any byte");
     return byte;
   });
 }

@@ -55,7 +55,7 @@ function disk({ data_bytes, disk_bytes, free_disk_bytes = "0" }) {
   if (!data_bytes) return [h("span", { class: "muted" }, "–")];
   const [all, free] = [Number(disk_bytes ?? 0), Number(free_disk_bytes)];
   return [
-    all > 0 && h("progress", { value: all - free, max: all, class: all - free > all * FILLING && "warn", title: `The file system has ${size(all)}` }),
+    all > 0 && h("progress", { value: all - free, max: all, class: all - free > all * FILLING && "warn", title: `File system size: ${size(all)}` }),
     h("span", {}, all > 0 && `${size(free)} free, `, h("span", { class: "muted" }, `files ${size(Number(data_bytes))}`)),
   ];
 }
@@ -75,7 +75,7 @@ function memberRow(member, overview, leader) {
     report?.slow_disk_ms && h("span", { class: "tag warn" }, "slow disk"),
     report?.slow_link_ms && h("span", { class: "tag warn" }, "slow link"),
   ];
-  const silence = progress && `no message to the present leader for ${duration(Number(progress.silent_ms ?? 0) / 1000)}`;
+  const silence = progress && `no contact with the current leader for ${duration(Number(progress.silent_ms ?? 0) / 1000)}`;
   const own = report && [
     numberCell(rates ? rate(total(rates, "reads")) : "–"),
     numberCell(rates ? rate(total(rates, "writes")) : "–"),
@@ -110,7 +110,7 @@ function showPlots() {
   const rates = [series("reads", "accent", (it) => total(it, "reads")), series("writes", "good", (it) => total(it, "writes"))];
   show(
     "plots",
-    plot("Calls per second", rates, { format: rate, minStep: 1, nowMs }),
+    plot("Requests per second", rates, { format: rate, minStep: 1, nowMs }),
     latencies("Read latency", "reads", "accent"),
     latencies("Write latency", "writes", "good"),
   );
@@ -152,19 +152,19 @@ function showOverview(overview) {
 function showFailure(error) {
   if (hasCode(error, Code.DENIED)) {
     byId("cluster", Element).classList.add("stale");
-    show("members", emptyRow(11, "This user may not see the members."));
+    show("members", emptyRow(11, "You do not have permission to view the members."));
     return showFindings(location.host, []);
   }
   const others = latest?.members?.filter((member) => member.node_id !== latest?.node_id) ?? [];
   const links = others.map((member) => consoleLink(member, nameLabel(member.name)));
-  showDisconnected(`${describe(error)} The page keeps trying${latestAt && `, and shows the state of ${latestAt}`}.`, links);
+  showDisconnected(`${describe(error)} The console keeps retrying${latestAt && `, and shows the state as of ${latestAt}`}.`, links);
 }
 
 /** Follows the cluster while the page is open, so that the plots go on behind other views. */
 export function followCluster() {
   const step = async () => {
     // The call goes on, so that the page still works over a slow link.
-    const timer = setTimeout(() => awaitsLogin() || showFailure(new Error("the member does not answer")), LATE_MS);
+    const timer = setTimeout(() => awaitsLogin() || showFailure(new Error("the member is not responding")), LATE_MS);
     showOverview(await call("mokv/overview", {}).finally(() => clearTimeout(timer)));
   };
   void repeat(INTERVAL_MS, new AbortController().signal, step, showFailure);

@@ -1,12 +1,13 @@
 // Shows one key: its value and its past revisions, also after it was deleted.
-// The page shows the first 64 KiB of a value; the editor and the download have all of it. A restore creates a deleted key
-// without a lease.
+// The page shows the first 64 KiB of a value; the editor and the download have all of it. A restored version that had
+// its own TTL gets that TTL again, as long as it is known. Otherwise a restore creates a deleted key without a lease.
 
 import { fileName, keyText, toArray } from "./bytes.js";
 import { button, byId, closeLink, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
-import { leaseTag } from "./expiry.js";
-import { count, int, leaseId, revisionText, size } from "./format.js";
+import { explainRead } from "./errors.js";
+import { leaseTag, readKeyTtl } from "./expiry.js";
+import { count, duration, int, leaseId, revisionText, size } from "./format.js";
 import { call, Code, deletesOf, hasCode } from "./gateway.js";
 import { isStale } from "./listing.js";
 import { address, here } from "./place.js";
@@ -28,6 +29,7 @@ import { changesPart, objectPart, valuePart } from "./value.js";
  * @property {string} newestAt  A revision at which the first version of the history can be read.
  * @property {boolean} mayEdit
  * @property {KeyValue | undefined} shown
+ * @property {string} [ttl]  The seconds of the shown version's own TTL, if it has one.
  * @property {KeyValue | undefined} [compared]
  */
 
@@ -101,7 +103,7 @@ function historyPart({ history, end, shown, compared, newestAt }) {
   return [
     h("div", { class: "part" }, h("h3", {}, "History"), end === "more" && button("Show older", "older", { class: "quiet" })),
     h("table", { class: "list history", "aria-label": "History" }, h("tbody", {}, ...rows)),
-    end === "compacted" && h("p", { class: "remark" }, "Earlier revisions are compacted."),
+    end === "compacted" && h("p", { class: "remark" }, "Earlier revisions have been compacted."),
   ];
 }
 
@@ -111,7 +113,7 @@ const titleBar = (key, ...buttons) =>
 
 function render() {
   if (!detail) return;
-  const { selection, history, shown, compared, mayEdit } = detail;
+  const { selection, history, shown, ttl, compared, mayEdit } = detail;
   if (!shown) {
     const text = selection.revision === "0" ? "This key does not exist." : "This key did not exist at this revision.";
     return show("key-detail", titleBar(selection.key, mayEdit && button("Create", "create")), h("p", { class: "empty" }, text));
@@ -125,6 +127,7 @@ function render() {
     fact("Version", count(shown.version)),
     fact("Value", size(value.length)),
     fact("Lease", lease || "none"),
+    ttl && fact("TTL", duration(Number(ttl))),
     shown.lease && isNewest && selection.revision === "0" && !isStale() && fact("Expires", leaseTag(shown.lease, true)),
   ];
   const content = compared && compared.mod_revision !== shown.mod_revision ? changesPart(compared, shown) : valuePart(value, chosenFormat);
@@ -162,20 +165,24 @@ export async function showDetail(selection, signal) {
       const valueAt = wantedAt !== "0" ? wantedAt : newestAt;
       const isKnown = wanted && wanted === detail?.shown?.mod_revision;
       next.shown = isKnown ? detail?.shown : (await readKey(key, valueAt, false, signal)).kvs?.[0];
+      const lease = next.shown?.lease;
+      // A lease never changes its TTL, and the known one is still useful after the key has expired.
+      if (lease && !isStale()) next.ttl = (lease === detail?.shown?.lease && detail.ttl) || (await readKeyTtl(lease, signal));
       const known = versus === detail?.selection.versus ? detail.compared : undefined;
       if (versus !== "0") next.compared = known ?? (await readKey(key, versus, false, signal)).kvs?.[0];
     }
     signal.throwIfAborted();
-    const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end, detail?.mayEdit]) === JSON.stringify([selection, next.history, next.end, mayEdit]);
+    const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end, detail?.mayEdit, detail?.ttl]) === JSON.stringify([selection, next.history, next.end, mayEdit, next.ttl]);
     detail = next;
     if (!isSame || renderedFor !== location.hash || !byId("key-detail", Element).hasChildNodes()) render();
     renderedFor = location.hash;
     return int(header.revision);
-  } catch (error) {
+  } catch (cause) {
+    const error = await explainRead(cause, signal);
     if (signal.aborted) return undefined;
     detail = undefined;
-    const present = (at !== "0" || versus !== "0") && h("a", { href: here({ at: "", versus: "" }) }, "Show the newest value");
-    show("key-detail", titleBar(key), h("p", { class: "empty" }, `${describe(error)} `, present));
+    const present = (at !== "0" || versus !== "0") && h("a", { href: here({ at: "", versus: "" }) }, "Show the latest value");
+    show("key-detail", titleBar(key), h("p", { class: "empty" }, `${describe(error, "Your roles do not allow you to read this key.")} `, present));
     // The caller tries again.
     if (!hasCode(error, Code.DENIED, Code.OUT_OF_RANGE)) throw error;
     return undefined;
@@ -184,11 +191,11 @@ export async function showDetail(selection, signal) {
 
 onAction("key-detail", (action) => {
   if (!detail) return;
-  const { selection, history, shown } = detail;
+  const { selection, history, shown, ttl } = detail;
   const value = atob(shown?.value ?? "");
   if (action === "create" || action === "edit" || action === "restore" || action === "delete") {
     const base = isDelete(history[0]?.kv) ? undefined : history[0]?.kv;
-    edit({ action, keyText: keyText(selection.key), value, base, hadLease: Boolean(shown?.lease) });
+    edit({ action, keyText: keyText(selection.key), value, base, lease: shown?.lease, ttl });
   } else if (action === "download") {
     saveFile(fileName(selection.key, value), [toArray(value)]);
   } else if (action.startsWith("versus")) {

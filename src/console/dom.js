@@ -1,6 +1,7 @@
 // Builds and updates the page. Strings only ever become text nodes.
 
 import { keyPieces, utf8, visible } from "./bytes.js";
+import { Code, hasCode } from "./gateway.js";
 import { below, END, fromFields } from "./ranges.js";
 
 /** @import { Bytes, Piece } from "./bytes.js" */
@@ -83,12 +84,13 @@ export const button = (label, action, attributes) => h("button", { "data-action"
 /**
  * Handles the buttons within an element.
  * @param {string} id
- * @param {(action: string) => void} handle
+ * @param {(action: string, event: UIEvent) => void} handle
  */
 export function onAction(id, handle) {
-  byId(id, Element).addEventListener("click", ({ target }) => {
+  byId(id, HTMLElement).addEventListener("click", (event) => {
+    const { target } = event;
     if (target instanceof HTMLElement && target.dataset.action && target.ariaDisabled !== "true") {
-      handle(target.dataset.action);
+      handle(target.dataset.action, event);
     }
   });
 }
@@ -122,7 +124,7 @@ export function rangeLabel(fields) {
   if (!fields.range_end) return ["key ", keyLabel(start)];
   if (start <= "\0" && end === END) return ["all keys"];
   if (end === below(start).end) return ["prefix ", keyLabel(start)];
-  return ["from ", keyLabel(start), end !== END && " to before ", end !== END && keyLabel(end)];
+  return ["from ", keyLabel(start), end !== END && " up to, but not including, ", end !== END && keyLabel(end)];
 }
 
 /**
@@ -191,8 +193,13 @@ export function saveFile(name, parts) {
   URL.revokeObjectURL(link.href);
 }
 
-/** @param {unknown} error */
-export function describe(error) {
+/**
+ * Returns an error as a sentence.
+ * @param {unknown} error
+ * @param {string} [requirement]  A sentence that names the required permission. It is added if the request was denied.
+ */
+export function describe(error, requirement) {
   const text = visible(error instanceof Error ? error.message : String(error)).replace(/^etcdserver: (mvcc: )?/, "");
-  return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+  const sentence = `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+  return requirement && hasCode(error, Code.DENIED) ? `${sentence} ${requirement}` : sentence;
 }

@@ -1,17 +1,18 @@
-// Creates, changes and deletes a key. Each write is a transaction that compares the revision that
-// the user has seen, so it never overwrites a change unnoticed.
+// Creates, changes and deletes a key in a dialog.
 //
 // After a conflict, the editor marks the lines that differ, and asks. It also asks before it saves invalid JSON in a key
-// that seems to hold JSON. An edit keeps the key's lease, unless the user clears that box or gives a time to live.
+// that seems to hold JSON. Only the button confirms either question. An edit keeps the key's lease, and so its expiry time,
+// unless the user clears that box or enters a time to live.
 // A text whose lines all end with CRLF keeps them. One with mixed endings counts as binary, so that an edit changes no
 // other line. Binary values are edited as hex, or with the escapes of keys and searches: `\xNN`, `\n`, `\r`, `\t` and `\\`.
-// Ctrl+Enter saves. Escape closes the editor, but only Cancel discards a draft.
+// Ctrl+Enter saves. Escape closes the editor, but only Cancel discards a draft. Keep draft sets it aside.
 
-import { isCrlf, isText, jsonFault, keyText, read, valuePieces, visible, withLf, write } from "./bytes.js";
+import { isCrlf, isText, jsonFault, read, valuePieces, visible, withLf, write } from "./bytes.js";
+import { commit, isUnsettled, readTtl } from "./commit.js";
 import { byId, describe, h, keyLabel, marked, show } from "./dom.js";
-import { leaseId, revisionText, size } from "./format.js";
-import { call, CallError, Code, hasCode } from "./gateway.js";
-import { here, place } from "./place.js";
+import { addDraft, hasDrafts } from "./drafts.js";
+import { explainWrite } from "./errors.js";
+import { duration, leaseId, revisionText, size } from "./format.js";
 import { difference, MAX_SHOWN_BYTES } from "./value.js";
 
 /** @import { Bytes, Notation } from "./bytes.js" */
@@ -29,6 +30,7 @@ const ttlInput = byId("editor-ttl", HTMLInputElement);
 const keepsLeaseInput = byId("editor-keeps-lease", HTMLInputElement);
 const saveButton = byId("editor-save", HTMLButtonElement);
 const cancelButton = byId("editor-cancel", HTMLButtonElement);
+const keepButton = byId("editor-keep", HTMLButtonElement);
 const fillButton = byId("editor-fill", HTMLButtonElement);
 
 const draft = {
@@ -38,36 +40,47 @@ const draft = {
   hasCrlf: false,
   /** The version that the write replaces. Without one, the key must not exist. */
   base: /** @type {KeyValue | undefined} */ (undefined),
-  /** The base is a version that a write has not expected, and the editor shows it. */
-  isInConflict: false,
-  /** The version with which the editor opened had a lease. */
-  hadLease: false,
+  /** The message about the last conflict, after which the base is the version that the write did not expect. */
+  conflict: "",
+  /** The lease of the version with which the editor opened. */
+  lease: "",
+  /** The seconds of that version's own TTL, if it has one. */
+  ttl: "",
   /** The label of the button that writes. */
   label: "",
   /** The value with which the editor opened. */
   former: "",
   /** The user was told that this input is invalid JSON. */
   isWarned: false,
-  /** The leases that earlier attempts have granted, with their times to live. */
-  leases: /** @type {Map<string, string>} */ (new Map()),
   isChanged: false,
-  /** Cancels the write that is under way. */
-  saving: /** @type {AbortController | undefined} */ (undefined),
 };
 
 /**
- * Returns whether a call that failed with this error may still have had its effect.
- * @param {unknown} error
+ * The write that is in progress. Once it is done, the editor waits until the page shows its result.
+ * @type {{ cancel: AbortController, isDone: boolean } | undefined}
  */
-const isUnsettled = (error) => hasCode(error, Code.UNKNOWN, Code.DEADLINE, Code.UNAVAILABLE);
+let saving;
 
-/** Says what the write does to the key's lease. */
-function leaseFate() {
+/** @type {(key: Bytes, isDone: boolean) => Promise<void>} */
+let showWritten = async () => {};
+
+/**
+ * Sets the function that shows the current state of a key after a write, or after one that may have found or left it changed.
+ * @param {typeof showWritten} handle
+ */
+export function onWrite(handle) {
+  showWritten = handle;
+}
+
+/** Describes what the write does to the key's expiry. */
+function expiryText() {
   const lease = draft.base?.lease;
   if (draft.action === "delete") return "";
-  if (ttlInput.value.trim()) return " It gets a new lease.";
-  if (lease) return keepsLeaseInput.checked ? ` It keeps lease ${leaseId(lease)}.` : ` It leaves lease ${leaseId(lease)}, so it will not expire.`;
-  return draft.hadLease ? " It gets no lease, so it will not expire." : "";
+  if (ttlInput.value.trim()) return " Its time to live starts when you save.";
+  if (!lease) return draft.lease ? " It gets no lease, so it will not expire." : "";
+
+  const name = lease === draft.lease && draft.ttl ? `its TTL of ${duration(Number(draft.ttl))}` : `lease ${leaseId(lease)}`;
+  return keepsLeaseInput.checked ? ` It keeps ${name} and its expiry time.` : ` It loses ${name}, so it will not expire.`;
 }
 
 /** @type {(base: KeyValue | undefined, label: string) => void} */
@@ -75,17 +88,21 @@ function setGuard(base, label) {
   Object.assign(draft, { base, label });
   byId("editor-lease", HTMLElement).hidden = !base?.lease || ttlInput.value.trim() !== "";
   const condition = base ? `is still at revision ${revisionText(base.mod_revision)}` : "does not exist";
-  show("editor-guard", `Only if the key ${condition}.${leaseFate()}`);
+  show("editor-guard", `Applies only if the key ${condition}.${expiryText()}`);
   show(saveButton, label);
+}
+
+function showNotation() {
+  const hints = { text: draft.hasCrlf && "Each line is saved with CRLF.", escaped: "A backslash starts an escape sequence; type \\\\ for a backslash.", hex: "" };
+  notationInput.value = draft.notation;
+  show("editor-hint", hints[draft.notation]);
 }
 
 /** @type {(value: Bytes, notation: Notation) => void} */
 function setValue(value, notation) {
   valueInput.value = write(value, notation);
-  notationInput.value = draft.notation = notation;
-  draft.hasCrlf = isCrlf(value);
-  const hints = { text: draft.hasCrlf && "Each line is saved with CRLF.", escaped: "A backslash begins an escape; type \\\\ for a backslash.", hex: "" };
-  show("editor-hint", hints[notation]);
+  Object.assign(draft, { notation, hasCrlf: isCrlf(value) });
+  showNotation();
 }
 
 const readValue = () => read(valueInput.value, draft.notation, draft.hasCrlf);
@@ -98,45 +115,72 @@ function fillWindow(fills) {
 
 /**
  * Locks the fields during a write. Text that is typed meanwhile would be lost when the editor closes.
- * @param {AbortController | undefined} saving
+ * @param {typeof saving} state
  */
-function setSaving(saving) {
-  const isSaving = Boolean(saving);
-  draft.saving = saving;
+function setSaving(state) {
+  const isSaving = Boolean(state);
+  saving = state;
   keyInput.readOnly = isSaving || draft.action !== "create";
   valueInput.readOnly = ttlInput.readOnly = isSaving;
-  notationInput.disabled = keepsLeaseInput.disabled = isSaving;
+  notationInput.disabled = keepsLeaseInput.disabled = keepButton.disabled = isSaving;
   saveButton.ariaBusy = String(isSaving);
+  show(cancelButton, state?.isDone ? "Close" : "Cancel");
 }
 
-/**
- * Opens the editor.
- * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined, hadLease?: boolean }} start
- */
-export function edit({ action, keyText, value = "", base, hadLease = false }) {
-  Object.assign(draft, { action, former: value, hadLease, isInConflict: false, isWarned: false, leases: new Map(), isChanged: false });
-  ttlInput.value = "";
-  // A restored version that never expired must not expire with a later lease.
-  keepsLeaseInput.checked = action !== "restore" || hadLease;
+/** Opens the dialog for the draft, whose fields are already filled in. */
+function openDialog() {
+  const { action } = draft;
+  saving?.cancel.abort();
   setSaving(undefined);
+
   show("editor-title", TITLES[action]);
-  show("editor-error");
+  show("editor-error", draft.conflict);
   show("editor-kept");
   show("keys-unsettled");
+  showNotation();
   showTheirs();
-  keyInput.value = visible(keyText);
-  byId("editor-fields", HTMLElement).hidden = action === "delete";
+  setGuard(draft.base, draft.label);
+  byId("editor-fields", HTMLElement).hidden = keepButton.hidden = action === "delete";
   saveButton.classList.toggle("bad", action === "delete");
-  setValue(action === "delete" ? "" : value, isText(value) ? "text" : "escaped");
-  setGuard(base, action === "delete" ? "Delete" : "Save");
   fillWindow(false);
+
   dialog.showModal();
   ({ create: keyInput, edit: valueInput, restore: valueInput, delete: cancelButton })[action].focus();
 }
 
+/**
+ * Opens the editor. The value, the lease and the TTL are those of the version that the user has chosen.
+ * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue, lease?: string, ttl?: string }} start
+ */
+export function edit({ action, keyText, value = "", base, lease = "", ttl = "" }) {
+  const label = action === "delete" ? "Delete" : "Save";
+  Object.assign(draft, { action, base, label, former: value, lease, ttl, conflict: "", isWarned: false, isChanged: false });
+  keyInput.value = visible(keyText);
+  setValue(action === "delete" ? "" : value, isText(value) ? "text" : "escaped");
+
+  // A restored version that had its own TTL must expire again, and one that never expired must not take a later lease.
+  ttlInput.value = lease === base?.lease ? "" : ttl;
+  keepsLeaseInput.checked = action !== "restore" || lease !== "";
+  openDialog();
+}
+
+/** Closes the editor, and lists the draft so that the user can resume it. It still compares the same revision then. */
+function setDraftAside() {
+  const state = { ...draft, isWarned: false, isChanged: true };
+  const texts = [keyInput, valueInput, ttlInput].map((input) => ({ input, text: input.value }));
+  const keepsLease = keepsLeaseInput.checked;
+  addDraft(keyInput.value, () => {
+    Object.assign(draft, state);
+    for (const { input, text } of texts) input.value = text;
+    keepsLeaseInput.checked = keepsLease;
+    openDialog();
+  });
+  dialog.close();
+}
+
 /** Shows the other version of a conflict: for a write, the lines in which the draft differs from it. */
 function showTheirs() {
-  const theirs = draft.isInConflict ? draft.base : undefined;
+  const theirs = draft.conflict ? draft.base : undefined;
   dialog.classList.toggle("conflict", Boolean(theirs) && draft.action !== "delete");
   if (!theirs) return show("editor-theirs");
 
@@ -155,7 +199,7 @@ function showTheirs() {
     return;
   }
   const { rows, isCut } = difference(value, own);
-  const title = `${isCut ? "The first changes" : "Changes"} from their revision ${revision} (−) to your text (+)`;
+  const title = `${isCut ? "The first changes" : "Changes"} from the stored revision ${revision} (−) to your text (+)`;
   show("editor-theirs", h("h3", {}, title), h("pre", { id: "editor-changes", tabindex: 0, role: "region", "aria-label": title }, ...rows));
 }
 
@@ -165,14 +209,19 @@ function showTheirs() {
  */
 function showConflict(theirs) {
   const { action, base } = draft;
-  draft.isInConflict = true;
+  // A key that has expired during the edit must not return as a permanent one.
+  if (!theirs && keepsLeaseInput.checked) ttlInput.value ||= draft.ttl;
+
+  const missing = `${base?.lease ? "has expired or " : ""}was deleted in the meantime. You can create it again`;
+  const cause = !theirs ? missing : base ? "was changed in the meantime" : "already exists";
+  draft.conflict = `Nothing was ${action === "delete" ? "deleted" : "written"}: the key ${cause}.`;
+  show("editor-error", draft.conflict);
   setGuard(theirs, !theirs ? "Create again" : action === "delete" ? "Delete anyway" : "Overwrite");
   showTheirs();
-  if (!theirs) return show("editor-error", `Nothing was written: the key was deleted meanwhile. You can create it again${base?.lease ? ", without its lease" : ""}.`);
 
-  show("editor-error", `Nothing was ${action === "delete" ? "deleted" : "written"}: the key ${base ? "was changed meanwhile" : "already exists"}.`);
   // A repeated key press must not confirm this.
-  if (document.activeElement !== valueInput) (draft.action === "delete" ? cancelButton : valueInput).focus();
+  (action === "delete" ? cancelButton : valueInput).focus();
+  byId("editor-theirs", Element).scrollIntoView({ block: "nearest" });
 }
 
 /** @param {unknown} fault */
@@ -184,62 +233,48 @@ function warnOfJson(fault) {
   valueInput.focus();
 }
 
-/**
- * Writes the draft, with a new lease if it has a time to live. Key and value are base64.
- * @type {(key: string, value: string, ttl: string, signal: AbortSignal) => Promise<{ isDone: boolean, theirs?: KeyValue }>}
- */
-async function commit(key, value, ttl, signal) {
-  const { action, base, leases } = draft;
-  const keepsLease = keepsLeaseInput.checked;
-  const lease = ttl ? (await call("lease/grant", { TTL: ttl }, signal)).ID : undefined;
-  if (lease) leases.set(lease, ttl);
-  // A revocation deletes the lease's keys, so it follows only a certain failure. If it fails, the lease expires.
-  const revoke = () => lease && call("lease/revoke", { ID: lease }).catch(() => {});
-  const txn = {
-    compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: base?.mod_revision ?? "0" }],
-    success: [action === "delete" ? { request_delete_range: { key } } : { request_put: { key, value, lease, ignore_lease: Boolean(base) && keepsLease && !lease } }],
-    failure: [{ request_range: { key } }],
-  };
-  const { succeeded, responses } = await call("kv/txn", txn, signal).catch(async (error) => {
-    if (error instanceof CallError && !isUnsettled(error)) await revoke();
-    throw error;
-  });
-  if (succeeded) return { isDone: true };
-  const theirs = responses?.[0]?.response_range?.kvs?.[0];
-  if (theirs?.lease !== lease) await revoke();
-  // The key may be as wanted already, through an earlier attempt whose response was lost.
-  const hasWantedLease = ttl ? leases.get(theirs?.lease ?? "") === ttl : keepsLease || !theirs?.lease;
-  const isSame = theirs !== undefined && (theirs.value ?? "") === value && hasWantedLease;
-  return { isDone: action === "delete" ? !theirs : isSame, theirs };
-}
-
-/** @param {AbortSignal} signal */
-async function save(signal) {
-  const [key, value, ttl] = [read(keyInput.value, "escaped"), readValue(), ttlInput.value.trim()];
-  if (!key) throw new SyntaxError("the key is empty; type one");
-  if (!/^([1-9]\d{0,9})?$/.test(ttl)) throw new SyntaxError("the time to live is invalid; type whole seconds, such as 60, or nothing");
-  const fault = draft.action !== "delete" && !draft.isWarned && jsonFault(key, value, draft.former);
+/** @param {AbortController} cancel */
+async function save(cancel) {
+  const { signal } = cancel;
+  const [key, value, ttl] = [read(keyInput.value, "escaped"), readValue(), readTtl(ttlInput.value)];
+  const isDelete = draft.action === "delete";
+  if (!key) throw new SyntaxError("the key is empty; enter one");
+  const fault = !isDelete && !draft.isWarned && jsonFault(key, value, draft.former);
   if (fault) return warnOfJson(fault);
-  const { isDone, theirs } = await commit(btoa(key), btoa(value), ttl, signal);
+
+  const change = { key, value, ttl, isDelete, base: draft.base, keepsLease: keepsLeaseInput.checked };
+  const { isDone, theirs } = await commit(change, signal).catch(async (error) => {
+    if (signal.aborted || isUnsettled(error)) void showWritten(key, false);
+    throw await explainWrite(error, change, signal);
+  });
   signal.throwIfAborted();
-  if (!isDone) return showConflict(theirs);
+  if (!isDone) {
+    void showWritten(key, false);
+    return showConflict(theirs);
+  }
+
+  // The dialog stays open until the page is current. Otherwise the next edit could start from the old value.
+  draft.isChanged = false;
+  setSaving({ cancel, isDone });
+  show(saveButton, isDelete ? "Deleted" : "Saved");
+  await showWritten(key, true);
+  signal.throwIfAborted();
   dialog.close();
-  if (place().view === "keys") location.hash = here({ key: keyText(key), at: "", versus: "", revision: "" });
 }
 
 form.addEventListener("submit", async (event) => {
   event.preventDefault();
-  if (draft.saving) return;
-  const saving = new AbortController();
-  setSaving(saving);
+  if (saving) return;
+  const cancel = new AbortController();
+  setSaving({ cancel, isDone: false });
   show("editor-error");
   show("editor-kept");
   try {
-    await save(saving.signal);
+    await save(cancel);
   } catch (error) {
     // The editor may have another draft by now.
-    if (saving.signal.aborted) return;
-    show("editor-error", describe(error), isUnsettled(error) && " The write may have been applied. It is safe to try again.");
+    if (cancel.signal.aborted) return;
+    show("editor-error", describe(error), isUnsettled(error) && " The write may have been applied. It is safe to retry.");
   }
   setSaving(undefined);
 });
@@ -253,7 +288,7 @@ form.addEventListener("input", () => {
 
 // A conflict with one key says nothing about another.
 keyInput.addEventListener("input", () => {
-  draft.isInConflict = false;
+  draft.conflict = "";
   show("editor-error");
   setGuard(undefined, "Save");
 });
@@ -277,34 +312,50 @@ fillButton.addEventListener("click", () => {
  * Keeps the editor open if it has an unsaved draft. The focus stays, since further typing would press a focused button.
  * @param {Event} event
  */
-function keepDraft(event) {
-  if (!draft.isChanged && !draft.saving) return;
+function preventClose(event) {
+  if (saving ? saving.isDone : !draft.isChanged) return;
   event.preventDefault();
-  show("editor-kept", draft.saving ? "The write is under way. To stop waiting for it, choose Cancel." : "Your changes are not saved. To discard them, choose Cancel.");
+  const unsaved = "Your changes are not saved. Choose Keep draft to continue later, or Cancel to discard them.";
+  show("editor-kept", saving ? "The write is in progress. To stop waiting for it, choose Cancel." : unsaved);
+}
+
+/** Saves from the keyboard, unless the editor has asked a question. The user may not have noticed it yet. */
+function saveByKey() {
+  if (saving) return;
+  if (draft.conflict || draft.isWarned) show("editor-kept", `To confirm, choose ${saveButton.textContent}.`);
+  else form.requestSubmit();
 }
 
 // A browser lets a page refuse only the first of several requests to close, but each Escape.
-dialog.addEventListener("cancel", keepDraft);
+dialog.addEventListener("cancel", preventClose);
 dialog.addEventListener("keydown", (event) => {
-  if (event.key === "Escape") return keepDraft(event);
+  if (event.key === "Escape") return preventClose(event);
   if (event.key !== "Enter" || event.isComposing) return;
 
-  if (event.ctrlKey || event.metaKey) {
-    event.preventDefault();
-    if (!event.repeat) form.requestSubmit();
-  } else if (event.target === keyInput) {
-    event.preventDefault();
-    valueInput.focus();
-  }
+  // Enter in any input would otherwise submit the form.
+  const isShortcut = event.ctrlKey || event.metaKey;
+  if (!isShortcut && !(event.target instanceof HTMLInputElement)) return;
+  event.preventDefault();
+  if (!isShortcut && event.target === keyInput) valueInput.focus();
+  else if (!event.repeat) saveByKey();
 });
 
 // The second click of a double click must not confirm a conflict or a warning.
 saveButton.addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
+keepButton.addEventListener("click", () => {
+  try {
+    setDraftAside();
+  } catch (error) {
+    show("editor-kept", describe(error));
+  }
+});
 cancelButton.addEventListener("click", () => {
-  if (draft.saving) {
-    draft.saving.abort();
-    show("keys-unsettled", "The write to ", keyLabel(read(keyInput.value, "escaped")), " was cancelled before its answer. It may have been applied, or may still be.");
+  if (saving?.isDone === false) {
+    saving.cancel.abort();
+    show("keys-unsettled", "The write to ", keyLabel(read(keyInput.value, "escaped")), " was cancelled before the response arrived. It may have been applied, or may still be applied.");
   }
   dialog.close();
 });
-addEventListener("beforeunload", (event) => dialog.open && draft.isChanged && event.preventDefault());
+
+// The page is hidden once its user has signed out, and must then unload without a question.
+addEventListener("beforeunload", (event) => !document.body.hidden && (hasDrafts() || (dialog.open && draft.isChanged)) && event.preventDefault());

@@ -4,19 +4,27 @@ import { h, show } from "./dom.js";
 import { duration, leaseId } from "./format.js";
 import { call, repeat } from "./gateway.js";
 
-const INTERVAL_MS = 1_000;
-/** The most leases that are read in an interval. The others count down meanwhile. */
-const MAX_READS = 10;
+/** @import { LeaseTtl } from "./gateway.js" */
 
-/** The leases on the screen, with the seconds that they had left at their last read. */
-const leases = /** @type {Map<string, { seconds: number, readMs: number }>} */ (new Map());
+const INTERVAL_MS = 1_000;
+
+/** The leases on the screen, as last read. */
+let leases = /** @type {Map<string, LeaseTtl | undefined>} */ (new Map());
 
 /** @param {string} id */
 function timeText(id) {
   const lease = leases.get(id);
   if (!lease) return "leased";
-  if (lease.seconds < 0) return "expired";
-  return `${duration(Math.max(lease.seconds - Math.floor((performance.now() - lease.readMs) / 1000), 0))} left`;
+  return lease.granted_ttl ? `${duration(Number(lease.remaining_ms ?? 0) / 1000)} left` : "expired";
+}
+
+/**
+ * Returns the seconds of a key's own TTL. Returns nothing if the lease is an ordinary one, or has ended.
+ * @type {(id: string, signal: AbortSignal) => Promise<string | undefined>}
+ */
+export async function readKeyTtl(id, signal) {
+  const { leases: [lease] = [] } = await call("mokv/leasettls", { ids: [id] }, signal);
+  return lease?.belongs_to_key ? lease.granted_ttl : undefined;
 }
 
 /**
@@ -31,17 +39,12 @@ export const leaseTag = (id, isPresent) => h("span", { class: "tag", title: leas
  */
 export function followExpiry(signal) {
   const tags = () => [...document.querySelectorAll("[data-lease]")].map((tag) => ({ tag, id: tag.getAttribute("data-lease") ?? "" }));
-  const readMs = (/** @type {string} */ id) => leases.get(id)?.readMs ?? 0;
   const draw = () => tags().forEach(({ tag, id }) => show(tag, timeText(id)));
 
   const step = async () => {
-    const shown = new Set(tags().map(({ id }) => id));
-    for (const id of leases.keys()) if (!shown.has(id)) leases.delete(id);
-
-    for (const id of [...shown].sort((one, other) => readMs(one) - readMs(other)).slice(0, MAX_READS)) {
-      const { TTL = "0" } = await call("lease/timetolive", { ID: id }, signal);
-      leases.set(id, { seconds: Number(TTL), readMs: performance.now() });
-    }
+    const ids = [...new Set(tags().map(({ id }) => id))];
+    const { leases: found = [] } = ids.length ? await call("mokv/leasettls", { ids }, signal) : {};
+    leases = new Map(ids.map((id, at) => [id, found[at]]));
     draw();
   };
 

@@ -31,6 +31,8 @@ import { toFields } from "./ranges.js";
  * @typedef {{ permType?: string, key?: string, range_end?: string }} Permission
  * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number, first_key?: string, user?: string }} Lease
  * @typedef {{ prefix: string, size_bytes?: Int64, quota_bytes: string }} Quota
+ * @typedef {{ succeeded?: boolean, responses?: { response_range?: RangeResponse }[] }} TxnResponse
+ * @typedef {{ granted_ttl?: Int64, remaining_ms?: Int64, belongs_to_key?: boolean }} LeaseTtl
  * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
  * @typedef {{
  *   "auth/authenticate": { token: string },
@@ -40,16 +42,18 @@ import { toFields } from "./ranges.js";
  *   "auth/user/get": { roles?: string[] },
  *   "auth/user/list": { users?: string[] },
  *   "kv/range": RangeResponse,
- *   "kv/txn": { succeeded?: boolean, responses?: { response_range?: RangeResponse }[] },
+ *   "kv/txn": TxnResponse,
  *   "lease/grant": { ID: string },
  *   "lease/revoke": {},
  *   "lease/timetolive": TimeToLive,
  *   "maintenance/snapshot": { header?: { revision: string }, remaining_bytes?: Int64, blob?: string },
  *   "mokv/browse": { entries?: Entry[], next?: string, revision?: Int64 },
  *   "mokv/leases": { leases?: Lease[], next?: Int64, count?: Int64 },
+ *   "mokv/leasettls": { leases?: LeaseTtl[] },
  *   "mokv/overview": Overview,
  *   "mokv/quotas": { quotas?: Quota[] },
  *   "mokv/top": Top,
+ *   "mokv/txn": TxnResponse,
  *   "watch": { watch_id?: Int64, canceled?: boolean, compact_revision?: string, events?: { kv: KeyValue }[] },
  * }} Responses
  */
@@ -108,8 +112,9 @@ export async function callOnce(path, request, token, signal) {
     message = await response.json();
   } catch {
     // A proxy answers with a page of its own.
+    if (response?.status === 413) throw new CallError(Code.INVALID, "a proxy rejected the request as too large (HTTP 413). Shorten the value, or raise the proxy's limit");
     const status = response && !response.ok ? ` (HTTP ${response.status})` : "";
-    throw new CallError(Code.UNAVAILABLE, `the member does not answer${status}`);
+    throw new CallError(Code.UNAVAILABLE, `the member is not responding${status}`);
   } finally {
     signal?.throwIfAborted();
   }

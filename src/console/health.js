@@ -17,10 +17,10 @@ const SILENT_MS = 3_000;
 
 /** @type {[alarm: string, title: string, effect: string][]} */
 const ALARMS = [
-  ["corrupt", "Alarm: the stores differ.", "Some answers may be wrong"],
-  ["memory", "Alarm: memory full.", "New values are refused"],
-  ["quota-bytes", "Alarm: quota-bytes reached.", "Puts that add data are refused"],
-  ["disk", "Alarm: disk full.", "New values are refused"],
+  ["corrupt", "Alarm: data differs between members.", "Reads may return wrong data"],
+  ["memory", "Alarm: memory full.", "New values are rejected"],
+  ["quota-bytes", "Alarm: quota-bytes reached.", "Puts that add data are rejected"],
+  ["disk", "Alarm: disk full.", "New values are rejected"],
 ];
 
 const list = new Intl.ListFormat("en");
@@ -51,22 +51,22 @@ function quorumFinding(overview) {
   const { members = [], leader_id } = overview;
   const [voters, down, spare] = [members.filter((it) => it.is_voter), members.filter((it) => !isUp(it)), spareVoters(overview)];
   const up = voters.filter(isUp).length;
-  const tally = `${up} of ${voters.length} voters ${up === 1 ? "answers" : "answer"}`;
-  const silent = down.length ? ` No answer from ${names(down)}.` : "";
+  const tally = `${up} of ${voters.length} voters ${up === 1 ? "is responding" : "are responding"}`;
+  const silent = down.length ? ` No response from ${names(down)}.` : "";
   if (!members.length) return { tone: "bad", title: "No cluster.", text: "This server has not joined one yet.", topic: "quorum" };
   if (!leader_id) {
-    const [title, cause] = spare < 0 ? ["No quorum.", `${tally}, and ${up - spare} are needed`] : ["No leader.", `${tally}, but this member knows no leader`];
-    const remedy = spare < 0 ? " Start the missing members. If they are lost for good, run mokv recover on a survivor, or use --force-new-cluster." : "";
+    const [title, cause] = spare < 0 ? ["No quorum.", `${tally}, but a quorum requires ${up - spare}`] : ["No leader.", `${tally}, but this member does not know of a leader`];
+    const remedy = spare < 0 ? " Start the missing members. If they are permanently lost, run mokv recover on a surviving member, or use --force-new-cluster." : "";
     return { tone: "bad", title, text: `${cause}. Writes and linearizable reads fail.${silent}${remedy}`, topic: "quorum" };
   }
   if (spare <= 0 && up < voters.length) {
-    return { tone: "warn", title: "The cluster can lose no further member.", text: `${tally}.${silent}`, topic: "member" };
+    return { tone: "warn", title: "The cluster cannot tolerate another failure.", text: `${tally}.${silent}`, topic: "member" };
   }
   if (spare <= 0) {
-    return { tone: "warn", title: "The cluster can lose no member.", text: `It has ${up === 1 ? "one voter" : "two voters"}; three tolerate a failure.`, topic: "size" };
+    return { tone: "warn", title: "The cluster cannot tolerate a failure.", text: `It has ${up === 1 ? "one voter" : "two voters"}, and fault tolerance requires three.`, topic: "size" };
   }
   if (!down.length) return undefined;
-  return { tone: "warn", title: "A member is down.", text: `${tally}, and ${spare} more may fail.${silent}`, topic: "member" };
+  return { tone: "warn", title: "A member is down.", text: `${tally}, and ${spare} more can fail.${silent}`, topic: "member" };
 }
 
 /**
@@ -86,7 +86,7 @@ export function findings(overview) {
   }
   // Without a leader, no member serves.
   const unready = members.flatMap((it) => (it.report?.unready && overview.leader_id ? [`${names([it])}: ${visible(it.report.unready)}.`] : []));
-  if (unready.length) all.push({ tone: "warn", title: "A member does not serve.", text: unready.join(" "), topic: "serving" });
+  if (unready.length) all.push({ tone: "warn", title: "A member is not serving requests.", text: unready.join(" "), topic: "serving" });
   const certificates = members.flatMap((member) => (member.report?.certificate_warnings ?? []).map((text) => `${names([member])}: ${visible(text)}.`));
   if (certificates.length) all.push({ tone: "warn", title: "A certificate needs renewal.", text: certificates.join(" "), topic: "certificate" });
   const took = (/** @type {string} */ ms) => latency(1000 * Number(ms));

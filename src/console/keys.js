@@ -7,13 +7,14 @@
 import { keyText, read, visible } from "./bytes.js";
 import { showDetail } from "./detail.js";
 import { button, byId, describe, emptyRow, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show, sortHeader } from "./dom.js";
-import { edit } from "./editor.js";
+import { edit, onWrite } from "./editor.js";
+import { explainRead } from "./errors.js";
 import { followExpiry, leaseTag } from "./expiry.js";
 import { count, counted, int, revisionText, size } from "./format.js";
-import { deletesOf } from "./gateway.js";
-import { forgetLargest, readLargest } from "./largest.js";
+import { Code, deletesOf, hasCode } from "./gateway.js";
+import { forgetLargest, markWritten, readLargest } from "./largest.js";
 import { countKeys, folderNames, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
-import { address, here, Pager, place } from "./place.js";
+import { address, here, Pager, place, revisit } from "./place.js";
 import { followQuotas, hideQuotas, quotaTag } from "./quotas.js";
 import { below, clip, only } from "./ranges.js";
 import { mayWrite } from "./session.js";
@@ -43,6 +44,8 @@ let listed = "";
 let lookedUp = { key: "", last: 1n, hasDelete: false };
 /** @type {ReturnType<typeof setTimeout> | undefined} */
 let typing;
+/** Resolves once the view has shown its first read, or the error of that read. */
+let firstRead = Promise.resolve();
 
 /** @type {(prefix: Bytes) => Bytes} */
 const folderOf = (prefix) => folderNames(prefix).join("");
@@ -50,6 +53,8 @@ const folderOf = (prefix) => folderNames(prefix).join("");
 const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", from: "" });
 /** Returns the field by which the address sorts the list, unless that is the name. */
 const sortField = () => /** @type {const} */ (["size_bytes", "memory_bytes"]).find((it) => it === `${place().settings.sort}_bytes`);
+
+const currentKeysLink = () => h("a", { href: here({ revision: "", at: "" }) }, "Show the current keys");
 
 /** Returns the settings of the address that choose the list. */
 const wantedList = () => JSON.stringify(["prefix", "from", "search", "flat", "revision", "sort", "stale"].map((name) => place().settings[name]));
@@ -77,7 +82,7 @@ function entryRow(entry, { prefix, search, revision }, selected) {
 
 function showHead() {
   const field = sortField();
-  const memory = sortHeader("Memory", "memory", field === "memory_bytes" && "descending", { class: "number medium wide", title: "Without earlier versions" });
+  const memory = sortHeader("Memory", "memory", field === "memory_bytes" && "descending", { class: "number medium wide", title: "Excluding earlier versions" });
   const name = sortHeader("Name", "name", !field && "ascending");
   name.append(h("span", { class: "preview" }, "Value"));
   show(
@@ -106,19 +111,19 @@ function showPath(prefix) {
 /** @param {string} text */
 function readRevision(text = "") {
   const digits = text.replace(/[,\s]/g, "");
-  if (!/^\d*$/.test(digits) || int(digits) >= 2n ** 63n) throw new SyntaxError("a revision is a whole number below 2^63");
+  if (!/^\d*$/.test(digits) || int(digits) >= 2n ** 63n) throw new SyntaxError("the revision must be a whole number below 2^63");
   return String(int(digits));
 }
 
 /**
  * Returns the text below the list.
- * @type {(query: Query, listing: Listing & { names?: number }, signal: AbortSignal) => Promise<string>}
+ * @type {(query: Query, listing: Listing & { hasSmaller?: boolean, names?: number }, signal: AbortSignal) => Promise<string>}
  */
-async function summarize({ prefix, from, search, revision }, { entries, next, ranges, names = 0 }, signal) {
+async function summarize({ prefix, from, search, revision }, { entries, next, ranges, hasSmaller, names }, signal) {
   const [all, before = 0n] = await Promise.all([ranges, search ? [] : clip(ranges, { start: "", end: from })].map((it) => countKeys(it, revision, signal)));
   const isLimited = ranges[0]?.start !== below(prefix).start || ranges[0]?.end !== below(prefix).end;
-  const total = `${counted(all, "key")}${isLimited ? " that you may read" : ""}`;
-  if (names > entries.length) return `The ${entries.length} largest of ${count(names)} ${search ? "found" : "entries"}, among ${total}`;
+  const total = `${counted(all, "key")}${isLimited ? " that you can read" : ""}`;
+  if (hasSmaller) return `The ${entries.length} largest ${names ? `of ${count(names)} ` : ""}${search ? "matches" : "entries"}, among ${total}`;
   if (search) return `${count(entries.length)} found${next || from ? " on this page" : ""}, among ${total}`;
   const shown = entries.reduce((sum, it) => sum + int(it.keys), 0n);
   return shown && (next || from) ? `${count(before + 1n)}–${count(before + shown)} of ${total}` : total;
@@ -129,15 +134,15 @@ async function showList(query, selected, signal) {
   const { prefix, from, search, revision } = query;
   const [field, beganMs] = [sortField(), performance.now()];
   const wanted = wantedList();
-  rows.classList.toggle("busy", listed !== wanted);
+  if (listed !== wanted) rows.classList.add("busy");
+  newKey.hidden = isStale() || !(await mayWrite([below(prefix)], signal));
   const isAwaited = () => listed !== wanted && performance.now() > beganMs + PROGRESS_MS;
   const largest = field && (await readLargest(query, field, signal, (keys, total) => isAwaited() && showProgress(keys, total)));
   const listing = largest ?? (await readListing(query, signal));
   const { entries, ranges } = listing;
-  newKey.hidden = isStale() || !(await mayWrite([below("")], signal));
   pager.show(await summarize(query, listing, signal), keyText(listing.next));
-  const absent = search ? "No name has this text." : prefix ? "No key has this prefix." : "There are no keys.";
-  const nothing = !ranges.length ? "This user may not read these keys." : from ? "There are no further keys." : absent;
+  const absent = search ? "No key name contains this text." : prefix ? "No key has this prefix." : "There are no keys.";
+  const nothing = !ranges.length ? "You do not have permission to read these keys." : from ? "There are no more keys." : absent;
   const hadFocus = rows.contains(document.activeElement);
   show(rows, ...(entries.length ? entries.map((it) => entryRow(it, query, selected)) : [emptyRow(4, nothing)]));
   showHead();
@@ -146,9 +151,9 @@ async function showList(query, selected, signal) {
   showStaleness("keys-stale", listing.readAt);
   show(
     "keys-note",
-    listing.isCut && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
-    largest?.isKept && revision === "0" && h("span", {}, "This list is too long to follow changes while it is sorted. ", button("Read again", "read")),
-    revision !== "0" && h("span", {}, `These are the keys at revision ${revisionText(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
+    listing.isCut && `Only the first ${MAX_RANGES} key ranges that your roles allow are listed. Enter a longer prefix. `,
+    largest?.isKept && revision === "0" && h("span", {}, "This sorted list is too long to update automatically, so it reflects only your own edits. ", button("Refresh", "read")),
+    revision !== "0" && h("span", {}, `These are the keys at revision ${revisionText(revision)}. `, currentKeysLink()),
   );
   if (listed !== wanted) {
     rows.closest(".scroll")?.scrollTo(0, 0);
@@ -179,7 +184,8 @@ async function offerHistory(key, ranges, last, signal) {
 
 /** @param {unknown} error */
 function showFailure(error) {
-  show("keys-error", describe(error));
+  const current = hasCode(error, Code.OUT_OF_RANGE) && h("span", {}, " ", currentKeysLink());
+  show("keys-error", describe(error, "Enter a prefix that your roles allow you to read."), current);
   show("keys-progress");
   rows.classList.add("stale");
   if (listed === wantedList()) return;
@@ -199,20 +205,27 @@ export function showKeys(signal) {
     for (const [name, input] of Object.entries(inputs)) input.value = visible(settings[name] ?? "");
     flatInput.checked = Boolean(settings.flat);
   }
-  if (isStale()) newKey.hidden = true;
   showStaleness("keys-stale");
   show("keys-progress");
   show("keys-deleted");
   if (!listed) showHead();
   signal.addEventListener("abort", () => (place().view === "keys" && sortField()) || forgetLargest());
+
+  /** @type {PromiseWithResolvers<void>} */
+  const { promise, resolve: endFirstRead } = Promise.withResolvers();
+  firstRead = promise;
+  signal.addEventListener("abort", () => endFirstRead());
+
   const step = async () => {
     const [prefix = "", from = "", search = "", key = ""] = ["prefix", "from", "search", "key"].map((name) => read(settings[name] ?? "", "escaped"));
-    if (search.length > MAX_SEARCH_BYTES) throw new SyntaxError(`a search has at most ${MAX_SEARCH_BYTES} bytes`);
+    if (search.length > MAX_SEARCH_BYTES) throw new SyntaxError(`the search text exceeds the limit of ${MAX_SEARCH_BYTES} bytes; shorten it`);
     const revision = readRevision(settings.revision);
-    const [{ ranges, readAt }, detailAt] = await Promise.all([
-      showList({ prefix, from: sortField() ? "" : from, search, grouping: search || settings.flat ? "KEYS" : "FOLDERS", revision }, key, signal),
-      showDetail({ key, revision, at: readRevision(settings.at), versus: readRevision(settings.versus) }, signal),
-    ]);
+    const detail = showDetail({ key, revision, at: readRevision(settings.at), versus: readRevision(settings.versus) }, signal);
+    // Sorting a new list can take minutes, and shows its own progress.
+    if (sortField() && listed !== wantedList()) detail.then(() => endFirstRead(), () => {});
+    const list = showList({ prefix, from: sortField() ? "" : from, search, grouping: search || settings.flat ? "KEYS" : "FOLDERS", revision }, key, signal);
+    const [{ ranges, readAt }, detailAt] = await Promise.all([list, detail]).catch(async (error) => Promise.reject(await explainRead(error, signal)));
+    endFirstRead();
     show("keys-error");
     rows.classList.remove("stale");
     if (prefix && prefix !== key && !search && revision === "0" && !isStale() && readAt) await offerHistory(prefix, ranges, readAt, signal);
@@ -221,7 +234,10 @@ export function showKeys(signal) {
     const since = readAt && detailAt && detailAt < readAt ? detailAt : (readAt ?? detailAt ?? 0n);
     return { ranges: watched, readAt: since };
   };
-  follow(signal, step, showFailure);
+  follow(signal, step, (error) => {
+    showFailure(error);
+    endFirstRead();
+  });
   followExpiry(signal);
 
   // Quotas have no history, and are read with a quorum.
@@ -258,6 +274,14 @@ onAction("key-head", (sort) => (location.hash = here({ sort: sort === "name" ? "
 onAction("keys-note", () => {
   forgetLargest();
   listed = "";
-  dispatchEvent(new HashChangeEvent("hashchange"));
+  revisit();
+});
+// A restart ends the pause between two reads, and cancels a read that began before the write.
+onWrite(async (key, isDone) => {
+  if (place().view !== "keys") return;
+  markWritten(key);
+  rows.classList.add("busy");
+  revisit(isDone ? here({ key: keyText(key), at: "", versus: "", revision: "" }) : location.hash);
+  await firstRead;
 });
 newKey.addEventListener("click", () => edit({ action: "create", keyText: inputs.prefix.value }));

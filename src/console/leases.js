@@ -4,7 +4,7 @@ import { keyText } from "./bytes.js";
 import { button, byId, closeLink, describe, emptyRow, fact, h, keyLabel, nameLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
 import { count, counted, duration, leaseId } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
-import { address, here, Pager, place } from "./place.js";
+import { address, here, Pager, place, revisit } from "./place.js";
 import { only } from "./ranges.js";
 import { mayWrite } from "./session.js";
 
@@ -26,7 +26,7 @@ let doomed = "";
 
 /** @param {string} hex */
 function readId(hex) {
-  if (!/^[\da-f]{1,16}$/i.test(hex)) throw new SyntaxError("the id of a lease has up to 16 hex digits");
+  if (!/^[\da-f]{1,16}$/i.test(hex)) throw new SyntaxError("a lease ID must consist of 1 to 16 hex digits");
   return String(BigInt.asIntN(64, BigInt(`0x${hex}`)));
 }
 
@@ -79,19 +79,19 @@ function followLease(hex, signal) {
     // The call has no limit for the keys, so a long list is read only once.
     const readsKeys = keyCount <= MAX_KEYS;
     const lease = await call("lease/timetolive", { ID: readId(hex), keys: readsKeys }, signal);
-    if (lease.TTL === "-1") return show("lease-detail", title(), h("p", { class: "empty" }, "This lease has expired, or was revoked."));
+    if (lease.TTL === "-1") return show("lease-detail", title(), h("p", { class: "empty" }, "This lease has expired or was revoked."));
     if (readsKeys) [keys, keyCount] = [lease.keys?.slice(0, MAX_KEYS) ?? [], lease.keys?.length ?? 0];
     user ??= await readUser(readId(hex), signal);
     const facts = [fact("Granted", duration(Number(lease.grantedTTL ?? 0))), fact("Left", duration(Number(lease.TTL ?? 0))), fact("Keys", count(keyCount))];
     if (user) facts.push(fact("User", nameLabel(user)));
     const keyRows = keys.map((key) => h("tr", {}, rowLink(key, address("keys", { key: keyText(atob(key)) }), false, keyLabel(atob(key)))));
     const list = h("table", { class: "list", "aria-label": "Keys of the lease" }, h("tbody", {}, ...keyRows));
-    const remark = keyCount > MAX_KEYS && h("p", { class: "remark" }, `These are the first ${MAX_KEYS} keys.`);
+    const remark = keyCount > MAX_KEYS && h("p", { class: "remark" }, `Only the first ${MAX_KEYS} keys are shown.`);
     const mayRevoke = await mayWrite(keys.map((key) => only(atob(key))), signal);
     show("lease-detail", title(mayRevoke && button("Revoke", `${hex} ${keyCount}`)), h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
     setTabStops(document);
   };
-  void repeat(INTERVAL_MS, signal, step, (error) => show("lease-detail", title(), h("p", { class: "empty" }, describe(error))));
+  void repeat(INTERVAL_MS, signal, step, (error) => show("lease-detail", title(), h("p", { class: "empty" }, describe(error, "Viewing a lease requires read permission on all of its keys."))));
 }
 
 /**
@@ -104,7 +104,7 @@ export function showLeases(signal) {
   else show("lease-detail");
   const step = async () => {
     const { leases = [], next, count: all } = await call("mokv/leases", { from: readId(from), limit: PAGE_LEASES }, signal);
-    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(7, `There are no ${all ? "further " : ""}leases.`)]));
+    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(7, `There are no ${all ? "more " : ""}leases.`)]));
     setTabStops(document);
     pager.show(counted(all, "lease"), next ? leaseId(next) : "");
     show("leases-error");
@@ -112,7 +112,7 @@ export function showLeases(signal) {
   };
   void repeat(INTERVAL_MS, signal, step, (error) => {
     // A key or a lock leads here, and its user may see that one lease.
-    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(7, "Only users who may read all keys see the list of all leases."));
+    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(7, "Listing leases requires read permission on all keys."));
     show("leases-error", describe(error));
     rows.classList.add("stale");
   });
@@ -122,7 +122,7 @@ onAction("lease-detail", (action) => {
   const [hex = "", keys = "0"] = action.split(" ");
   doomed = readId(hex);
   show("revoke-title", "Revoke lease ", h("span", { class: "mono" }, hex));
-  show("revoke-text", `This ends the lease and deletes ${Number(keys) > MAX_KEYS ? "all its keys" : `its ${counted(keys, "key")}`}. Its client loses the locks that depend on it.`);
+  show("revoke-text", `This ends the lease and deletes ${Number(keys) > MAX_KEYS ? "all its keys" : `its ${counted(keys, "key")}`}. Any locks that depend on it are released.`);
   show("revoke-error");
   dialog.showModal();
 });
@@ -135,7 +135,8 @@ byId("revoke-form", Element).addEventListener("submit", async (event) => {
     await call("lease/revoke", { ID: doomed });
   } catch (error) {
     // A lease that is gone needs no revocation.
-    if (!hasCode(error, Code.NOT_FOUND)) return show("revoke-error", describe(error));
+    if (!hasCode(error, Code.NOT_FOUND)) return show("revoke-error", describe(error, "Revoking a lease requires write permission on all of its keys."));
   }
+  revisit();
   dialog.close();
 });

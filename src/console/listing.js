@@ -4,7 +4,7 @@ import { fitRevision, h, show } from "./dom.js";
 import { int, revisionText } from "./format.js";
 import { call, changed, Code, hasCode, repeat, sleep } from "./gateway.js";
 import { here, place } from "./place.js";
-import { below, clip, END, toFields } from "./ranges.js";
+import { below, clip, END, only, toFields } from "./ranges.js";
 import { readableRanges } from "./session.js";
 
 /** @import { Bytes } from "./bytes.js" */
@@ -19,7 +19,12 @@ import { readableRanges } from "./session.js";
  * @property {KeyRange[]} ranges  The keys with the prefix that the user may read.
  * @property {boolean} isCut  The user's roles have further ranges.
  */
-/** @typedef {{ pageEntries?: number, onCall?: (entries: Entry[]) => void }} Options  `onCall` gets the page so far. */
+/**
+ * @typedef {object} Options
+ * @property {number} [pageEntries]
+ * @property {Bytes} [end]  The page has only keys before this one.
+ * @property {(entries: Entry[]) => void} [onCall]  Gets the page so far.
+ */
 
 export const PAGE_ENTRIES = 50;
 /** The server's limit for one call. */
@@ -44,14 +49,30 @@ export const isStale = () => Boolean(place().settings.stale);
 export const folderNames = (name) => name.match(/[^/:]*[/:]/gy) ?? [];
 
 /**
+ * Returns the folder of the list that contains a key, or nothing.
+ * @type {(key: Bytes, query: Pick<Query, "prefix" | "grouping">) => Bytes}
+ */
+function folderOfKey(key, { prefix, grouping }) {
+  const [first] = grouping === "FOLDERS" && key.startsWith(prefix) ? folderNames(key.slice(prefix.length)) : [];
+  return first ? prefix + first : "";
+}
+
+/**
+ * Returns the keys that share an entry of the list with a key.
+ * @type {(key: Bytes, query: Query) => KeyRange}
+ */
+export function entryRange(key, query) {
+  const folder = folderOfKey(key, query);
+  return folder ? below(folder) : only(key);
+}
+
+/**
  * Returns the folder that an entry is counted in, or nothing. A call groups by one separator, so the other may come first.
  * @type {(entry: Entry, query: Pick<Query, "prefix" | "grouping">) => Bytes}
  */
-function folderOfEntry(entry, { prefix, grouping }) {
+function folderOfEntry(entry, query) {
   const name = atob(entry.name);
-  const [first] = grouping === "FOLDERS" ? folderNames(name.slice(prefix.length)) : [];
-  if (first) return prefix + first;
-  return entry.is_folder ? name : "";
+  return folderOfKey(name, query) || (entry.is_folder ? name : "");
 }
 
 /**
@@ -65,11 +86,11 @@ function merge(one, other) {
 }
 
 /** @type {(query: Query, ranges: KeyRange[], signal: AbortSignal, options: Options) => Promise<Pick<Listing, "entries" | "next" | "readAt">>} */
-async function readPage({ prefix, from, search, grouping, revision }, ranges, signal, { pageEntries = PAGE_ENTRIES, onCall }) {
+async function readPage({ prefix, from, search, grouping, revision }, ranges, signal, { pageEntries = PAGE_ENTRIES, end: pageEnd = END, onCall }) {
   /** @type {Map<string, Entry>} */
   const entries = new Map();
   let [folder, readAt] = ["", /** @type {bigint | undefined} */ (undefined)];
-  for (const { start, end } of clip(ranges, { start: from, end: END })) {
+  for (const { start, end } of clip(ranges, { start: from, end: pageEnd })) {
     for (let next = start; next; ) {
       // A folder may go on in the next call, or in the next range.
       const isInFolder = folder !== "" && next.startsWith(folder);
@@ -157,6 +178,6 @@ export function follow(signal, read, fail) {
  */
 export function showStaleness(id, readAt) {
   const link = h("a", { href: here({ stale: isStale() ? "" : "1" }) }, isStale() ? "Read with a quorum" : "Read this member's data, which may be stale");
-  const text = ` This is the data of one member${readAt ? `, at revision ${revisionText(readAt)}` : ""}. The cluster may have newer data. `;
+  const text = ` This data comes from a single member${readAt ? `, at revision ${revisionText(readAt)}` : ""}. The cluster may have newer data. `;
   show(id, isStale() ? h("p", { class: "notice warn" }, h("b", {}, "Stale read."), text, link) : h("p", { class: "notice offer" }, "Reads wait for a quorum. ", link));
 }

@@ -36,7 +36,7 @@ function isCandidate(folder, { key, lease }) {
  */
 function valueCell(folder, kv) {
   const { key, value = "" } = kv;
-  const blocker = !isCandidate(folder, kv) && h("div", { class: "blocker muted" }, "of the key ", keyLabel(atob(key)));
+  const blocker = !isCandidate(folder, kv) && h("div", { class: "blocker muted" }, "from the key ", keyLabel(atob(key)));
   return h("td", {}, preview(atob(value).slice(0, MAX_VALUE_BYTES), atob(value).length > MAX_VALUE_BYTES), blocker);
 }
 
@@ -124,12 +124,15 @@ function followQueue(name, signal) {
       const remark = waiting > waiters.length && h("p", { class: "remark" }, `The list omits the last ${counted(waiting - int(waiters.length), "candidate")}.`);
       show("lock-detail", title, h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
     } else {
-      show("lock-detail", title, h("p", { class: "empty" }, "This lock or election has no candidate."));
+      show("lock-detail", title, h("p", { class: "empty" }, "This lock or election has no candidates."));
     }
     setTabStops(document);
     return { ranges: [below(folder)], readAt };
   };
-  follow(signal, step, (error) => show("lock-detail", h("div", { class: "bar" }, h("h2", {}, "Queue"), close()), h("p", { class: "empty" }, describe(error))));
+  follow(signal, step, (error) => {
+    const message = describe(error, "Viewing a queue requires read permission on its whole prefix.");
+    show("lock-detail", h("div", { class: "bar" }, h("h2", {}, "Queue"), close()), h("p", { class: "empty" }, message));
+  });
 }
 
 /**
@@ -144,9 +147,9 @@ export function showLocks(signal) {
   const step = async () => {
     const { entries, next, ranges, readAt, isCut } = await readListing({ prefix: "", from: read(from, "escaped"), search: "", grouping: "QUEUES", revision: "0" }, signal);
     const found = (await Promise.all(entries.map(({ name }) => queueRow(atob(name), queue, signal)))).filter(Boolean);
-    show(rows, ...(found.length ? found : [emptyRow(4, `There are no ${from ? "further " : ""}locks or elections.`)]));
+    show(rows, ...(found.length ? found : [emptyRow(4, `There are no ${from ? "more " : ""}locks or elections.`)]));
     setTabStops(document);
-    const cut = isCut ? `, in the first ${MAX_RANGES} ranges of your roles` : "";
+    const cut = isCut ? `, in the first ${MAX_RANGES} key ranges that your roles allow` : "";
     pager.show(`${counted(found.length, "queue")}${next || from ? " on this page" : ""}${cut}`, keyText(next));
     showStaleness("locks-stale", readAt);
     show("locks-error");

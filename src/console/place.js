@@ -58,6 +58,12 @@ export function address(view, settings) {
  */
 export const here = (changes) => address(place().view, { ...place().settings, ...changes });
 
+/** Goes to an address, and restarts its view before returning, even if the address is the present one. */
+export function revisit(hash = location.hash) {
+  if (hash !== location.hash) history.pushState(null, "", hash);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+}
+
 /** The buttons below a list. A setting of the address has the first item of the page. */
 export class Pager {
   /**

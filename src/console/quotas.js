@@ -18,8 +18,8 @@ const FILLING_PERCENT = 90n;
 const rows = byId("quota-rows", Element);
 const pager = new Pager("quota-pager");
 
-/** The quotas around the listed keys, by their prefixes in base64. */
-let nearby = /** @type {Map<string, Quota>} */ (new Map());
+/** The quotas that cover only some of the listed keys, with their decoded prefixes. */
+let partial = /** @type {{ prefix: Bytes, quota: Quota }[]} */ ([]);
 
 /**
  * Returns the use in percent. It rounds down, as `mokv quota list` does.
@@ -58,7 +58,7 @@ export function showQuotas(signal) {
     const { quotas = [] } = await call("mokv/quotas", {}, signal);
     const end = first + PAGE_QUOTAS;
     const page = quotas.toSorted((one, other) => Number(percent(other) - percent(one))).slice(first, end);
-    const nothing = quotas.length ? "There are no further quotas." : "No prefix that you may read has a quota.";
+    const nothing = quotas.length ? "There are no more quotas." : "There are no quotas on the prefixes that you can read.";
     show(rows, ...(page.length ? page.map(quotaRow) : [emptyRow(6, nothing)]));
     setTabStops(document);
     pager.show(counted(quotas.length, "quota"), end < quotas.length ? String(end) : "");
@@ -71,33 +71,41 @@ export function showQuotas(signal) {
   });
 }
 
-/** @param {string} folder  In base64. */
-function shareLabel(folder) {
-  const quota = nearby.get(folder);
-  return quota && h("span", { class: `tag ${tone(quota)}` }, `${count(percent(quota))}% of ${size(Number(quota.quota_bytes))}`);
+/**
+ * Creates a label for each quota that covers a folder. A quota with a shorter prefix also counts other keys, so it is named.
+ * @param {string} folder  In base64.
+ */
+function shareLabels(folder) {
+  const name = atob(folder);
+  return partial
+    .filter(({ prefix }) => name.startsWith(prefix))
+    .map(({ prefix, quota }) => {
+      const owner = prefix === name ? [] : [" for ", keyLabel(prefix)];
+      return h("span", { class: `tag ${tone(quota)}` }, `${count(percent(quota))}% of ${size(Number(quota.quota_bytes))}`, ...owner);
+    });
 }
 
 /**
- * Creates the tag of a folder, which is empty while the folder has no quota.
+ * Creates the tag of a folder, which is empty while no quota covers the folder.
  * @param {string} folder  In base64.
  */
-export const quotaTag = (folder) => h("span", { "data-quota": folder }, shareLabel(folder));
+export const quotaTag = (folder) => h("span", { "data-quota": folder }, ...shareLabels(folder));
 
 /** @param {Quota} quota */
 function quotaNotice(quota) {
   const use = `${size(Number(quota.size_bytes ?? 0))} of ${size(Number(quota.quota_bytes))} (${count(percent(quota))}%)`;
-  const warning = tone(quota) && ` Puts that do not fit into the remaining ${size(freeBytes(quota))} are refused.`;
-  return h("p", { class: `notice ${tone(quota)}` }, bar(quota), h("span", {}, "Quota of ", keyLabel(atob(quota.prefix)), `: ${use}.`, warning));
+  const warning = tone(quota) && ` Writes that need more than the remaining ${size(freeBytes(quota))} are rejected.`;
+  return h("p", { class: `notice ${tone(quota)}` }, bar(quota), h("span", {}, "Quota for ", keyLabel(atob(quota.prefix)), `: ${use}.`, warning));
 }
 
 /**
- * Shows the quotas that cover a prefix above the list of keys, and the others at their folders.
+ * Shows the quotas that cover a prefix above the list of keys, and the others at the folders that they cover.
  * @type {(quotas: Quota[], prefix: Bytes) => void}
  */
 function showNearby(quotas, prefix) {
-  nearby = new Map(quotas.map((quota) => [quota.prefix, quota]));
+  partial = quotas.map((quota) => ({ prefix: atob(quota.prefix), quota })).filter((it) => !prefix.startsWith(it.prefix));
   show("keys-quotas", ...quotas.filter((quota) => prefix.startsWith(atob(quota.prefix))).map(quotaNotice));
-  for (const tag of document.querySelectorAll("[data-quota]")) show(tag, shareLabel(tag.getAttribute("data-quota") ?? ""));
+  for (const tag of document.querySelectorAll("[data-quota]")) show(tag, ...shareLabels(tag.getAttribute("data-quota") ?? ""));
 }
 
 export const hideQuotas = () => showNearby([], "");

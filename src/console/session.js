@@ -5,9 +5,10 @@
 
 import { byId, describe, nameLabel, show } from "./dom.js";
 import { call, callOnce, Code, credentials, hasCode, repeat } from "./gateway.js";
-import { clearStored, store, stored } from "./place.js";
-import { below, clip, END, fromFields } from "./ranges.js";
+import { clearStored, revisit, store, stored } from "./place.js";
+import { below, clip, END, fromFields, only } from "./ranges.js";
 
+/** @import { Bytes } from "./bytes.js" */
 /** @import { KeyRange } from "./ranges.js" */
 
 /** The time for which the user's rights are remembered. */
@@ -98,7 +99,7 @@ async function submit() {
   login?.resolve();
   login = undefined;
   dialog.close();
-  dispatchEvent(new HashChangeEvent("hashchange"));
+  revisit();
 }
 
 function ask() {
@@ -107,7 +108,7 @@ function ask() {
     // The user may have lost the right to what the page has read.
     for (const data of document.querySelectorAll("main :is(tbody, aside, #path, #keys-quotas)")) show(data);
     name.value = user;
-    show("login-error", user && "The login has ended. Sign in again.");
+    show("login-error", user && "Your session has ended. Sign in again.");
     dialog.showModal();
     (user ? password : name).focus();
   }
@@ -159,10 +160,21 @@ export async function readableRanges({ isOutdated, isStale }, signal) {
 }
 
 /**
- * Returns whether the user's roles may write a key of each range. Without a login, only the member knows, and checks each write anyway.
+ * Returns whether the user's roles may both read and write a key of each range. The console reads what it changes, so write
+ * permission alone is not enough. Without a login, only the member knows, and checks each write anyway.
  * @type {(ranges: KeyRange[], signal: AbortSignal) => Promise<boolean>}
  */
 export async function mayWrite(ranges, signal) {
-  await readableRanges({ isOutdated: false, isStale: false }, signal);
-  return ranges.every((range) => clip(rights?.writable ?? [range], range).length > 0);
+  const readable = await readableRanges({ isOutdated: false, isStale: false }, signal);
+  return ranges.every((range) => clip(rights?.writable ?? [range], range).some((part) => clip(readable, part).length > 0));
+}
+
+/**
+ * Reads the user's roles again, and returns which of "read" and "write" they do not allow for a key.
+ * @type {(key: Bytes, signal: AbortSignal) => Promise<string[]>}
+ */
+export async function missingPermissions(key, signal) {
+  const readable = await readableRanges({ isOutdated: true, isStale: false }, signal);
+  const allowed = { read: readable, write: rights?.writable ?? readable };
+  return Object.entries(allowed).flatMap(([name, ranges]) => (clip(ranges, only(key)).length ? [] : [name]));
 }

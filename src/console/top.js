@@ -24,7 +24,7 @@ const MAX_KEY_BYTES = 256;
 const RATES = [
   { name: "calls", title: "Calls/s", format: fine },
   { name: "bytes", title: "Bytes/s", hint: "Requests and responses", format: (bytes) => size(Math.round(bytes)) },
-  { name: "seconds", title: "Time, ms/s", hint: "The summed durations of the calls", format: fine },
+  { name: "seconds", title: "Time, ms/s", hint: "The total duration of the calls", format: fine },
   { name: "errors", title: "Errors/s", format: fine },
 ];
 
@@ -84,7 +84,7 @@ function showLoad(table, [first, last], top, nothing) {
   const order = RATES.find((it) => it.name === place().settings.sort)?.name;
   const head = [
     h("th", {}, first),
-    sortHeader("Share", "sort", !order && "descending", { class: "number share", title: "The greatest share of one of the four totals" }),
+    sortHeader("Share", "sort", !order && "descending", { class: "number share", title: "The largest share of any of the four totals" }),
     ...RATES.map(({ name, title, hint }) => sortHeader(title, `sort ${name}`, name === order && "descending", { class: "number rate", title: hint })),
     h("th", {}, last),
   ];
@@ -110,7 +110,7 @@ function showTables(top) {
   const isCounting = Number(top.counted_ms ?? 0) < COUNTING_MS;
   const totals = RATES.map(({ name, title, format }) => (isCounting ? fact(title, "counting…", "pending") : fact(title, format(amount(top.total, name)))));
   show("top-totals", ...totals, fact("Watches", count(top.watch_count)));
-  const nothing = isCounting ? "counting…" : "There were no such calls in the last seconds.";
+  const nothing = isCounting ? "counting…" : "There were no such calls in the last few seconds.";
   showLoad("clients", ["Address, user and user agent", "Example call"], top, nothing);
   showLoad("prefixes", ["Prefix", "Main client"], top, nothing);
   showLoad("keys", ["Key", "Main client"], top, nothing);
@@ -118,7 +118,7 @@ function showTables(top) {
   const watches = (top.watches ?? []).toSorted((a, b) => Number(b.behind_revisions ?? 0) - Number(a.behind_revisions ?? 0));
   showTable("watches", head, watches, watchCells, isCounting ? nothing : "There are no watches.");
   const missing = (top.missing_members ?? []).flatMap((name, at) => [at > 0 && ", ", nameLabel(name)]);
-  show("top-note", missing.length > 0 && h("span", {}, "The figures lack members that do not answer: ", ...missing, "."));
+  show("top-note", missing.length > 0 && h("span", {}, "The figures exclude members that are not responding: ", ...missing, "."));
   show("top-error");
   byId("top-tables", HTMLElement).hidden = false;
   byId("top-tables", Element).classList.remove("stale");
@@ -128,7 +128,7 @@ function showTables(top) {
 /** @param {unknown} error */
 function showFailure(error) {
   const isDenied = hasCode(error, Code.DENIED);
-  show("top-error", isDenied ? "Only users with the role root may see the load, because it names the keys and clients of all users." : describe(error));
+  show("top-error", isDenied ? "This view requires the root role, because it shows the keys and clients of all users." : describe(error));
   show("top-note");
   byId("top-tables", Element).classList.add("stale");
   if (isDenied) byId("top-tables", HTMLElement).hidden = true;

@@ -57,7 +57,7 @@ export function valuePart(value, chosenFormat) {
       button("Download", "download", { class: "quiet" }),
     ),
     h("pre", { id: "value", tabindex: 0, role: "region", "aria-label": "Value" }, marked(valuePieces(bytes, notation))),
-    value.length > MAX_SHOWN_BYTES && h("p", { class: "remark" }, `These are the first ${size(MAX_SHOWN_BYTES)}. The editor and the download have all.`),
+    value.length > MAX_SHOWN_BYTES && h("p", { class: "remark" }, `Only the first ${size(MAX_SHOWN_BYTES)} are shown. Edit or download the value to see all of it.`),
   ];
 }
 
@@ -118,6 +118,6 @@ export function changesPart(one, other) {
   return [
     h("div", { class: "part" }, h("h3", {}, title), button("Show the value", "versus", { class: "quiet" })),
     h("pre", { id: "changes", tabindex: 0, role: "region", "aria-label": title }, ...rows),
-    isCut && h("p", { class: "remark" }, "These are only the first changes. Download both values to compare all."),
+    isCut && h("p", { class: "remark" }, "Only the first changes are shown. Download both values to compare them in full."),
   ];
 }

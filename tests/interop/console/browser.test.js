@@ -103,9 +103,9 @@ test("keys are shown as folders with counts and sizes, and found by a part of th
   await shows(page, "#key-pager span", ["2 found, among 7 keys"]);
   await shoot(page, "search");
   await page.getByLabel("Search in names").fill("shop");
-  await shows(page, "#key-rows", ["No name has this text."]);
+  await shows(page, "#key-rows", ["No key name contains this text."]);
   await page.getByLabel("Search in names").fill("x".repeat(257));
-  await shows(page, "#keys-error", ["A search has at most 256 bytes."]);
+  await shows(page, "#keys-error", ["The search text exceeds the limit of 256 bytes; shorten it."]);
 });
 
 test("two revisions are compared, and an object of Kubernetes is named", async (t) => {
@@ -155,13 +155,14 @@ test("past revisions are shown and restored until they are compacted", async (t)
 
   await press(page, "Delete");
   await press(page, "Delete");
+  await saved(page);
   await shows(page, "#key-rows", ["No key has this prefix."]);
   await page.getByLabel("At revision").fill(revisions[4]);
   await shows(page, "#value", ["v5"]);
   await shows(page, "#key-rows a", ["a"]);
   await call("kv/compaction", { revision: revisions[3] });
   await page.reload();
-  await shows(page, "#key-detail", /version 5.*version 4CompareEarlier revisions are compacted/);
+  await shows(page, "#key-detail", /version 5.*version 4CompareEarlier revisions have been compacted/);
   await page.getByLabel("At revision").fill(revisions[0]);
   await shows(page, "#keys-error", /has been compacted/);
   await shows(page, "#key-rows, #keys-note, #key-pager", ["", "", ""]);
@@ -301,7 +302,7 @@ test("leases are listed in pages with their keys, and revoked", async (t) => {
   assert.equal((await get("leased/a")).lease, "-1");
   await press(page, "Revoke");
   await press(page, "Revoke");
-  await shows(page, "#lease-detail", /expired, or was revoked/);
+  await shows(page, "#lease-detail", /expired or was revoked/);
   await shows(page, "#lease-pager span", ["55 leases"]);
   assert.equal(await get("leased/a"), undefined);
   await shootNarrow(page, "leases");
@@ -362,11 +363,11 @@ test("a user signs in, and sees the keys of the user's roles", async (t) => {
   await signIn(page, "alice");
   await shows(page, "#key-rows td", ["team/", "3", "50 B", ""]);
   await put("team/a/3", "");
-  await shows(page, "#key-pager span", ["4 keys that you may read"]);
+  await shows(page, "#key-pager span", ["4 keys that you can read"]);
   await page.getByLabel("Search in names").fill("t");
   await shows(page, "#key-rows a", ["team/a/1", "team/a/2", "team/a/3", "team/motd"]);
   await page.getByLabel("Prefix").fill("team/b");
-  await shows(page, "#key-rows", /may not read/);
+  await shows(page, "#key-rows", /do not have permission to read/);
 
   await page.goto(`${first().url}/ui/#keys?search=team&key=team/b/secret`);
   await shows(page, "#key-detail", /Permission denied/);
@@ -377,7 +378,7 @@ test("a user signs in, and sees the keys of the user's roles", async (t) => {
   await press(page, "New key");
   await page.locator("#editor-key").fill("team/motd");
   await press(page, "Save");
-  await shows(page, "#editor-error", ["Permission denied."]);
+  await shows(page, "#editor-error", /^Permission denied: your roles do not allow you to write this key/);
   await press(page, "Cancel");
   await shoot(page, "alice");
 
@@ -387,7 +388,7 @@ test("a user signs in, and sees the keys of the user's roles", async (t) => {
   await press(page, "Edit");
   await page.locator("#editor-value").fill("by alice");
   await call("auth/user/changepw", { name: "alice", password: "new" });
-  await shows(page, "#login-error", /login has ended/);
+  await shows(page, "#login-error", /session has ended/);
   await signIn(page, "alice", "new");
   await page.locator("#login").waitFor({ state: "hidden" });
   await press(page, "Save");
@@ -458,7 +459,7 @@ test("an alarm is shown, and a flag turns the console off", async (t) => {
     }
     assert.deepEqual(await page.locator("#members .tag.bad").allTextContents(), ["memory full"]);
   });
-  await shows(page, "#banner", /^Alarm: memory full. New values are refused on small.*can lose no member/);
+  await shows(page, "#banner", /^Alarm: memory full. New values are rejected on small.*cannot tolerate a failure/);
   await shoot(page, "alarm");
   await page.getByRole("link", { name: "What to do" }).first().click();
   await shows(page, "#help :focus h2", ["Memory full"]);

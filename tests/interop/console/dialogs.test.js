@@ -102,7 +102,7 @@ test("another user gets nothing that the previous one has read or drafted", asyn
   // This write waits for a login, and must not go on under the next one.
   await call("auth/user/changepw", { name: "alice", password: "new" });
   await page.evaluate(() => document.querySelector("textarea")?.form?.requestSubmit());
-  await shows(page, "#login-error", /login has ended/);
+  await shows(page, "#login-error", /session has ended/);
   await page.keyboard.press("Escape");
   await signIn(page, "bob");
   await shows(page, "#user", ["bob"]);
@@ -111,7 +111,8 @@ test("another user gets nothing that the previous one has read or drafted", asyn
   assert.equal(await valueOf("team/a/vault"), "hush");
 
   await page.goto(`${first().url}/ui/#keys?key=team/a/vault`);
-  await shows(page, "#value", ["hush"]);
+  await press(page, "Edit");
+  await press(page, "Keep draft");
   await press(page, "Sign out");
   await page.locator("#login").waitFor();
   assert.doesNotMatch(await contents(page), /hush|vault|bob/);

@@ -5,10 +5,10 @@ import { after, before } from "node:test";
 import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 
-import { eventually, PATIENCE_MS, startCluster, WORK } from "./cluster.js";
+import { eventually, mokv, PATIENCE_MS, startCluster, WORK } from "./cluster.js";
 import { launchFirefox, nextDownload } from "./firefox.js";
 
-/** @import { Browser, Page } from "playwright-core" */
+/** @import { Browser, Page, Route } from "playwright-core" */
 /** @import { TestContext } from "node:test" */
 /** @import { Process } from "./cluster.js" */
 
@@ -34,6 +34,13 @@ export const get = async (key) => (await call("kv/range", { key: btoa(key) })).k
 /** @param {string} key */
 export const valueOf = async (key) => atob((await get(key)).value ?? "");
 
+/** @type {(entries: [string, string][]) => Promise<void>} */
+export async function putAll(entries) {
+  for (let at = 0; at < entries.length; at += 125) {
+    await call("kv/txn", { success: entries.slice(at, at + 125).map(([key, value]) => ({ request_put: { key: btoa(key), value: btoa(value) } })) });
+  }
+}
+
 /** @type {(page: Page, selector: string, expected: RegExp | string[]) => Promise<void>} */
 export const shows = (page, selector, expected) =>
   eventually(async () => {
@@ -50,6 +57,38 @@ export const press = (page, name) => page.getByRole("button", { name, exact: tru
 export const shoot = async (page, name) => FIREFOX || page.screenshot({ path: `${WORK}/${name}.png` });
 /** @param {Page} page */
 export const saved = (page) => page.locator("#editor").waitFor({ state: "hidden" });
+
+/**
+ * Returns whether the window shows all text of the matching elements, and no box around them cuts it.
+ * @type {(page: Page, selector: string) => Promise<boolean>}
+ */
+export const isWhollyVisible = (page, selector) =>
+  page.locator(selector).evaluateAll((all) =>
+    all.length > 0 &&
+    all.every((element) => {
+      const range = document.createRange();
+      range.selectNodeContents(element);
+      const text = range.getBoundingClientRect();
+      for (let box = /** @type {Element | null} */ (element); box; box = box.parentElement) {
+        const { top, right, bottom } = box.getBoundingClientRect();
+        const cuts = getComputedStyle(box).overflow !== "visible";
+        if (cuts && (text.top < top - 1 || text.right > right + 1 || text.bottom > bottom + 1)) return false;
+      }
+      return text.height > 0 && text.bottom <= innerHeight;
+    }),
+  );
+
+/**
+ * Holds back the next call of a path. The result has its route.
+ * @type {(page: Page, path: string) => Promise<{ held: Promise<Route> }>}
+ */
+export async function hold(page, path) {
+  /** @type {(route: Route) => void} */
+  let take;
+  const held = new Promise((resolve) => (take = resolve));
+  await page.route(`**/${path}`, (route) => take(route), { times: 1 });
+  return { held };
+}
 
 /**
  * Presses a button, and waits for the file that it downloads.
@@ -90,6 +129,20 @@ export async function open(t, hash, { origin = first().url, colorScheme, width =
   });
   await page.goto(`${origin}/ui${process.env.FROM_DISK ? "/" : ""}#${hash}`);
   return page;
+}
+
+/**
+ * Starts a single member from a backup until the test ends. Its revisions have 13 digits.
+ * @param {TestContext} t
+ */
+export async function startRestored(t) {
+  const [member = first()] = await startCluster(["restored"]);
+  t.after(() => member.remove());
+  await mokv("snapshot", "save", `${WORK}/restored.mokv`, `--endpoints=${new URL(member.url).host}`, "--timeout=1m");
+  await member.remove();
+  await mokv("snapshot", "restore", `${WORK}/restored.mokv`, ...member.args.slice(1));
+  member.start();
+  return member;
 }
 
 /**

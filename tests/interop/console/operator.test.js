@@ -47,7 +47,7 @@ test("locks and elections have a holder and a queue, which a revocation advances
   await shows(page, "#lock-detail tbody a", [`${b}`, `${a}`]);
   await call("lock/unlock", { key });
   await call("lock/unlock", await granted[1]);
-  await shows(page, "#lock-detail p", ["This lock or election has no candidate."]);
+  await shows(page, "#lock-detail p", ["This lock or election has no candidates."]);
   await shows(page, "#lock-rows a", ["scheduler"]);
 });
 
@@ -57,7 +57,7 @@ test("a backup of many messages is downloaded, and a broken one is not", async (
   const page = await open(t, "");
   const status = await backUp(page);
   assert.match(status, new RegExp(`revision ${revision}, \\d+ versions, 200\\d{5} bytes`));
-  await shows(page, "#backup-state", new RegExp(`revision ${revision} and 19\\.\\d MiB`));
+  await shows(page, "#backup-state", new RegExp(`of 19\\.\\d MiB at revision ${revision}\\.`));
   await shoot(page, "backup");
 
   page.on("download", () => assert.fail("a broken backup was saved"));
@@ -76,7 +76,7 @@ test("a backup of many messages is downloaded, and a broken one is not", async (
 
 test("users and roles are shown, and each view keeps to the user's rights", async (t) => {
   const page = await open(t, "access");
-  await shows(page, "#access-state", ["Access control is off"]);
+  await shows(page, "#access-state", ["Access control is disabled"]);
   await shows(page, "#user-rows", ["There are no users."]);
   await call("lease/grant", { ID: 0xd, TTL: 600 });
   for (const name of ["team/a/lock", "team/b/lock"]) await call("lock/lock", { name: btoa(name), lease: 0xd });
@@ -86,10 +86,10 @@ test("users and roles are shown, and each view keeps to the user's rights", asyn
   for (const [key, end] of ["ac", "m\0"]) await call("auth/role/grant", { name: "audit", perm: { permType: "WRITE", key: btoa(`${key}`), range_end: btoa(`${end}`) } });
   await enableAccessControl(t);
   await signIn(page, "root");
-  await shows(page, "#access-state", ["Access control is on"]);
+  await shows(page, "#access-state", ["Access control is enabled"]);
   await shows(page, "#user-rows td", ["alice", "alice", "root", "root", "x<b>\\xe2\\x80\\xae\\xc2\\x9b", "none"]);
   const own = ["read, write prefix team/a/", "read key team/motd"];
-  await shows(page, "#role-rows div", [...own, "write from a to before c", "write from m", "read, write all keys"]);
+  await shows(page, "#role-rows div", [...own, "write from a up to, but not including, c", "write from m", "read, write all keys"]);
   await shoot(page, "access");
   await shootNarrow(page, "access");
   await page.getByRole("link", { name: "Cluster" }).click();
@@ -104,10 +104,10 @@ test("users and roles are shown, and each view keeps to the user's rights", asyn
   await page.getByRole("link", { name: "Locks" }).click();
   await shows(page, "#lock-rows a", ["team/a/lock"]);
   await page.goto(`${first().url}/ui/#locks?queue=team/b/lock/`);
-  await shows(page, "#lock-detail p", ["Permission denied."]);
+  await shows(page, "#lock-detail p", /^Permission denied. .* read permission on its whole prefix/);
   await page.goto(`${first().url}/ui/#leases?lease=d`);
-  await shows(page, "#lease-detail p", ["Permission denied."]);
-  await shows(page, "#lease-rows", /^Only users who may read all keys/);
+  await shows(page, "#lease-detail p", /^Permission denied. .* read permission on all of its keys/);
+  await shows(page, "#lease-rows", /^Listing leases requires read permission on all keys/);
   assert.equal((await get("team/b/lock/d")).lease, "13");
 });
 
@@ -120,7 +120,7 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
   assert.equal(await page.locator("#keys-stale a").isVisible(), false);
 
   await third.kill();
-  await shows(page, "#banner", /^The cluster can lose no further member. 2 of 3 voters answer. No answer from node-3./);
+  await shows(page, "#banner", /^The cluster cannot tolerate another failure. 2 of 3 voters are responding. No response from node-3./);
   await shows(page, "#connection.warn", [own.name]);
   await page.getByRole("link", { name: "What to do" }).first().click();
   await shows(page, "#help :focus h2", ["A member is down"]);
@@ -128,7 +128,7 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
   await shootNarrow(page, "remedy");
 
   await second.kill();
-  await shows(page, "#banner", /^No quorum. 1 of 3 voters answers, and 2 are needed./);
+  await shows(page, "#banner", /^No quorum. 1 of 3 voters is responding, but a quorum requires 2./);
   await page.locator("[data-topic=quorum]").getByRole("link", { name: "backup" }).click();
   await shoot(page, "no-quorum");
   await shootNarrow(page, "no-quorum");
@@ -137,7 +137,7 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
   const backup = await download(page, "Download stale backup");
   assert.match(backup.name, /-stale\.mokv$/);
   assert.match(await mokv("snapshot", "status", backup.path), new RegExp(`revision ${revision},`));
-  await shows(page, "#backup-state .warn", /may lack acknowledged writes/);
+  await shows(page, "#backup-state .warn", /may be missing acknowledged writes/);
   await page.goBack();
   await page.goBack();
   await page.reload();
@@ -174,7 +174,7 @@ test("a stale read keeps to the user's rights", async (t) => {
 
     // A new page cannot read the roles without a quorum, so it needs a prefix within them.
     await page.reload();
-    await shows(page, "#keys-error", ["Permission denied."]);
+    await shows(page, "#keys-error", /^Permission denied. Enter a prefix/);
     await page.getByLabel("Prefix").fill("team/a/");
     await shows(page, "#key-rows a", /mine/);
   } finally {
@@ -190,7 +190,7 @@ test("the data of a frozen member is marked as old before its call times out", a
   page.on("requestfailed", (request) => (failures += Number(request.url().endsWith("/overview"))));
   first().signal("SIGSTOP");
   try {
-    await shows(page, "#banner", /^The member does not answer. .* shows the state of \d.*Other members:node-2node-3$/);
+    await shows(page, "#banner", /^The member is not responding. .* shows the state as of \d.*Other members:node-2node-3$/);
     assert.deepEqual([await opacity(), failures], ["0.5", 0]);
     await shoot(page, "frozen");
     await page.getByRole("link", { name: "What to do" }).click();

@@ -64,7 +64,6 @@ test("the list has the whole width until a key is selected, and shows values as 
 });
 
 test("expiring keys show their time left, and a lease names its key", async (t) => {
-  // These are more leases than one interval reads.
   const ids = Array.from({ length: 12 }, (_, at) => String(101 + at));
   for (const ID of ids) await call("lease/grant", { ID, TTL: 5 * 3600 + 1800 }).then(() => put(`alive/${ID}`, "", ID));
   const { revision } = (await put("alive/last", "", "101")).header;
@@ -74,7 +73,7 @@ test("expiring keys show their time left, and a lease names its key", async (t) 
   await shoot(page, "expiring");
 
   // The time follows the lease, although no key changes.
-  await page.route("**/lease/timetolive", (route) => route.fulfill({ json: { TTL: "7230" } }).catch(() => {}));
+  await page.route("**/mokv/leasettls", (route) => route.fulfill({ json: { leases: Array(12).fill({ granted_ttl: "19800", remaining_ms: "7230000" }) } }).catch(() => {}));
   await shows(page, "#key-detail [data-lease]", ["2h 00m left"]);
   await page.getByLabel("At revision").fill(revision);
   await shows(page, "#keys :is(td, dd) .tag", Array(13).fill("leased"));

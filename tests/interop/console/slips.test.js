@@ -6,44 +6,10 @@ import { once } from "node:events";
 import { hostname } from "node:os";
 import { test } from "node:test";
 
-import { eventually, MOKV, mokv, startCluster, WORK } from "./cluster.js";
-import { call, enableAccessControl, first, get, LEASE, open, press, put, saved, shoot, shootNarrow, shows, signIn, valueOf } from "./harness.js";
-
-/** @import { Page, Route } from "playwright-core" */
+import { eventually, MOKV } from "./cluster.js";
+import { call, enableAccessControl, first, get, hold, isWhollyVisible, LEASE, open, press, put, saved, shoot, shootNarrow, shows, signIn, startRestored, valueOf } from "./harness.js";
 
 const LAPTOP = { width: 1366, height: 650 };
-
-/**
- * Returns whether the window shows all text of the matching elements, and no box around them cuts it.
- * @type {(page: Page, selector: string) => Promise<boolean>}
- */
-const isWhollyVisible = (page, selector) =>
-  page.locator(selector).evaluateAll((all) =>
-    all.length > 0 &&
-    all.every((element) => {
-      const range = document.createRange();
-      range.selectNodeContents(element);
-      const text = range.getBoundingClientRect();
-      for (let box = /** @type {Element | null} */ (element); box; box = box.parentElement) {
-        const { top, right, bottom } = box.getBoundingClientRect();
-        const cuts = getComputedStyle(box).overflow !== "visible";
-        if (cuts && (text.top < top - 1 || text.right > right + 1 || text.bottom > bottom + 1)) return false;
-      }
-      return text.height > 0 && text.bottom <= innerHeight;
-    }),
-  );
-
-/**
- * Holds back the next call of a path. The result has its route.
- * @type {(page: Page, path: string) => Promise<{ held: Promise<Route> }>}
- */
-async function hold(page, path) {
-  /** @type {(route: Route) => void} */
-  let take;
-  const held = new Promise((resolve) => (take = resolve));
-  await page.route(`**/${path}`, (route) => take(route), { times: 1 });
-  return { held };
-}
 
 test("a lock's holder is the oldest key below its name, also a plain one or that of another lock", async (t) => {
   for (const ID of [0xa, 0xb]) await call("lease/grant", { ID, TTL: 600 });
@@ -53,12 +19,12 @@ test("a lock's holder is the oldest key below its name, also a plain one or that
   const page = await open(t, "locks?queue=deploy/");
   const b = "b".padStart(16, "0");
   const rows = [
-    ["backup", "no lease", "dailyof the key backup/schedule", "1"],
-    ["deploy", b, "migrationof the key deploy/db/b", "1"],
+    ["backup", "no lease", "dailyfrom the key backup/schedule", "1"],
+    ["deploy", b, "migrationfrom the key deploy/db/b", "1"],
     ["deploy/db", b, "migration", "0"],
   ];
   await shows(page, "#lock-rows td", rows.flat());
-  await shows(page, "#lock-detail tbody td:nth-child(3)", ["migrationof the key deploy/db/b", "waiter"]);
+  await shows(page, "#lock-detail tbody td:nth-child(3)", ["migrationfrom the key deploy/db/b", "waiter"]);
   await shoot(page, "blocked-locks");
 
   await call("kv/deleterange", { key: btoa("backup/schedule") });
@@ -75,7 +41,7 @@ test("plain keys below the name of a lock do not wait for it", async (t) => {
   const page = await open(t, "locks?queue=users/");
   const [waiting, values] = ["#lock-rows tr:first-child td:last-child", "#lock-detail tbody td:nth-child(3)"];
   await shows(page, waiting, ["1"]);
-  await shows(page, values, ["of the key users/old0", "first"]);
+  await shows(page, values, ["from the key users/old0", "first"]);
 
   // Neither another lock's candidate nor a key that only has a lease waits for this lock.
   await call("kv/deleterange", { key: btoa("users/old"), range_end: btoa("users/ole") });
@@ -91,12 +57,7 @@ test("plain keys below the name of a lock do not wait for it", async (t) => {
 });
 
 test("the revisions of a restored cluster and the ids of leases are shown whole, also on a phone", async (t) => {
-  const [member = first()] = await startCluster(["restored"]);
-  t.after(() => member.remove());
-  await mokv("snapshot", "save", `${WORK}/restored.mokv`, `--endpoints=${new URL(member.url).host}`, "--timeout=1m");
-  await member.remove();
-  await mokv("snapshot", "restore", `${WORK}/restored.mokv`, ...member.args.slice(1));
-  member.start();
+  const member = await startRestored(t);
   await eventually(() => member.call("lease/grant", { ID: 1, TTL: 600 }));
   let revision = "";
   for (const value of ["old", "new"]) ({ revision } = (await member.call("kv/put", { key: btoa("services/billing/1"), value: btoa(value), lease: 1 })).header);
@@ -153,7 +114,7 @@ test("a restored version without a lease does not expire, and an edit can end a 
   };
   assert.equal(await restore("version 2", "second", /keeps lease/), LEASE.id);
   await shows(page, "#key-detail .facts", /Version4/);
-  assert.equal(await restore("created", "first", /leaves lease .* will not expire/), undefined);
+  assert.equal(await restore("created", "first", /loses lease .* will not expire/), undefined);
 
   await put("lasting/a", "leased", LEASE.id);
   await shows(page, "#value", ["leased"]);
@@ -196,6 +157,18 @@ test("a slow save locks the fields, and can be cancelled", async (t) => {
   await shows(page, "#editor-error, #keys-unsettled", ["", ""]);
   await press(page, "Save");
   await shows(page, "#value", ["newest"]);
+});
+
+test("a draft beyond the tenth stays in the editor", async (t) => {
+  const page = await open(t, "keys?prefix=drafts/");
+  for (let drafts = 0; drafts < 11; drafts++) {
+    await press(page, "New key");
+    await press(page, "Keep draft");
+  }
+  await shows(page, "#editor[open] #editor-kept", /at most 10 drafts/);
+  await press(page, "Cancel");
+  await page.getByRole("button", { name: "Discard" }).first().dblclick();
+  await shows(page, "#keys-drafts .bytes", Array(9).fill("drafts/"));
 });
 
 test("a deleted key is offered beside its siblings, and an emptied folder is not", async (t) => {
@@ -270,7 +243,7 @@ test("the values leave the page when its user is deleted", async (t) => {
   await signIn(page, "bob");
   await press(page, "Edit");
   await call("auth/user/delete", { name: "bob" });
-  await shows(page, "#login-error", /login has ended/);
+  await shows(page, "#login-error", /session has ended/);
   await shoot(page, "ended-login");
   assert.doesNotMatch(await page.locator("body").innerText(), /hush|private/);
   assert.equal(await page.locator("#editor-value").isVisible(), false);
@@ -297,7 +270,7 @@ test("two clicks download one backup", async (t) => {
   await button.click({ force: true });
   await shoot(page, "running-backup");
   await route.fallback();
-  await shows(page, "#backup-state", /^The backup has revision/);
+  await shows(page, "#backup-state", /^Saved a backup/);
   await eventually(() => assert.deepEqual([downloads.length, requests], [1, 1]));
   assert.match(execFileSync(MOKV, ["snapshot", "status", (await downloads[0]?.path()) ?? ""], { encoding: "utf8" }), /revision \d+/);
 });

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { utf8 } from "../../../src/console/bytes.js";
 import { eventually } from "./cluster.js";
-import { call, enableAccessControl, members, open, press, put, shoot, shootNarrow, shows, signIn } from "./harness.js";
+import { call, enableAccessControl, members, open, press, put, putAll, shoot, shootNarrow, shows, signIn } from "./harness.js";
 
 /** @import { TestContext } from "node:test" */
 /** @import { Locator, Page } from "playwright-core" */
@@ -34,13 +34,6 @@ function keepCalling(t, { agent, member = 0, pauseMs = 200, token }, path, reque
   const stop = () => (end.abort(), done);
   t.after(stop);
   return stop;
-}
-
-/** @type {(entries: [string, string][]) => Promise<void>} */
-async function putAll(entries) {
-  for (let at = 0; at < entries.length; at += 125) {
-    await call("kv/txn", { success: entries.slice(at, at + 125).map(([key, value]) => ({ request_put: { key: btoa(key), value: btoa(value) } })) });
-  }
 }
 
 /**
@@ -146,7 +139,7 @@ test("top asks only while it is visible, and says why figures are missing", asyn
 
   const last = members[2] ?? assert.fail("no member");
   await last.kill();
-  await shows(page, "#top-note", /do not answer: node-3\.$/).then(() => shoot(page, "top-missing")).finally(() => last.start());
+  await shows(page, "#top-note", /not responding: node-3\.$/).then(() => shoot(page, "top-missing")).finally(() => last.start());
   await shows(page, "#top-note", [""]);
 
   // Real members give this response only once.
@@ -160,7 +153,7 @@ test("top needs the role root, and names users and their errors", async (t) => {
   await enableAccessControl(t);
   const page = await open(t, "top");
   await signIn(page, "alice");
-  await shows(page, "#top-error", /^Only users with the role root/);
+  await shows(page, "#top-error", /requires the root role/);
   assert.equal(await page.locator("#top-tables").isVisible(), false);
   await shoot(page, "top-denied");
 
@@ -225,6 +218,6 @@ test("a long list is sorted by size once, with progress, until the user leaves",
   await shows(page, "#value", /^y/);
   assert.equal(await calls, 0);
   await shoot(page, "sorted-long");
-  await press(page, "Read again");
+  await press(page, "Refresh");
   await shows(page, "#key-rows tr:first-child a", ["1000"]);
 });

@@ -170,9 +170,9 @@ test("each finding has a remedy, whose section of the runbook exists", () => {
     return found.map((it) => it.title);
   };
   for (const kinds of ["vvv", "vvvl", "vvvv"]) assert.deepEqual(titles(kinds), []);
-  for (const kinds of ["vvV", "vvs", "vvVl", "vvvV", "vvvVV"]) assert.deepEqual(titles(kinds), ["The cluster can lose no further member."]);
+  for (const kinds of ["vvV", "vvs", "vvVl", "vvvV", "vvvVV"]) assert.deepEqual(titles(kinds), ["The cluster cannot tolerate another failure."]);
   for (const kinds of ["vvvvV", "vvvL"]) assert.deepEqual(titles(kinds), ["A member is down."]);
-  for (const kinds of ["v", "vvl"]) assert.deepEqual(titles(kinds), ["The cluster can lose no member."]);
+  for (const kinds of ["v", "vvl"]) assert.deepEqual(titles(kinds), ["The cluster cannot tolerate a failure."]);
   assert.deepEqual(["vVVl", "vvV", ""].flatMap((kinds) => titles(kinds, { leader_id: undefined })), ["No quorum.", "No leader.", "No cluster."]);
   const advises = (/** @type {number} */ up) => {
     const members = [0, 1, 2].map((at) => ({ node_id: `${at}`, name: `n${at}`, client_url: "", is_voter: true, report: at < up ? { version: "", role: "" } : undefined }));
@@ -182,6 +182,6 @@ test("each finding has a remedy, whose section of the runbook exists", () => {
   assert.deepEqual(titles("vvv", {}, { certificate_warnings: ["the CA expires"] }), ["A certificate needs renewal."]);
   assert.deepEqual(titles("vvv", {}, { alarms: ["memory"], exceeds_quota: true }), ["Alarm: quota-bytes reached."]);
   const all = titles("vvV", { recovering: true }, { alarms: ["memory", "disk", "corrupt"], slow_disk_ms: "200", slow_link_ms: "300" });
-  assert.deepEqual([all.length, all[0], all.at(-1)], [7, "Alarm: the stores differ.", "Slow link."]);
+  assert.deepEqual([all.length, all[0], all.at(-1)], [7, "Alarm: data differs between members.", "Slow link."]);
   for (const section of page.match(/Mokv\w+/g) ?? assert.fail("no sections")) assert.ok(runbook.includes(`## ${section}\n`), section);
 });

@@ -9,6 +9,14 @@ import { eventually } from "./cluster.js";
 import { call, enableAccessControl, first, get, LEASE, members, open, press, put, saved, shoot, shows, signIn, valueOf } from "./harness.js";
 
 const leaseCount = async () => (await call("lease/leases")).leases.length;
+/**
+ * Returns the seconds of a key's own TTL, or false for an ordinary lease.
+ * @param {string} key
+ */
+async function ownTtl(key) {
+  const [lease] = (await call("mokv/leasettls", { ids: [(await get(key)).lease] })).leases;
+  return Boolean(lease.belongs_to_key) && lease.granted_ttl;
+}
 
 test("only a changed value that is meant as JSON is checked", () => {
   for (const value of ['{"a":1,}', " [1, 2", "[a, b]"]) assert.ok(jsonFault("a", value, ""), value);
@@ -55,47 +63,84 @@ test("a time to live gives the key its own lease, also after a conflict or a los
   const page = await open(t, "keys?prefix=ttl/&key=ttl/a");
   const field = page.getByLabel("Time to live");
   await press(page, "Edit");
-  for (const ttl of ["0", "9999999999", "-1", "1.5", "5m"]) {
+  for (const ttl of ["0", "9000000001", "9".repeat(30), "-1", "1.5", "5m"]) {
     await field.fill(ttl);
     await press(page, "Save");
-    await shows(page, "#editor-error", ttl.length > 9 ? /Too large/ : /whole seconds/);
+    await shows(page, "#editor-error", /whole number of seconds from 1 to 9,000,000,000/);
   }
   await field.fill("600");
-  await shows(page, "#editor-guard", /gets a new lease/);
+  await shows(page, "#editor-guard", /time to live starts when you save/);
   await put("ttl/a", "same", LEASE.id);
   await press(page, "Save");
-  await shows(page, "#editor-error", /changed meanwhile/);
+  await shows(page, "#editor-error", /changed in the meantime/);
   assert.equal(await leaseCount(), 1);
 
-  await page.route("**/kv/txn", (route) => call("kv/txn", route.request().postDataJSON()).then(() => route.abort()), { times: 1 });
+  await page.route("**/mokv/txn", (route) => call("mokv/txn", route.request().postDataJSON()).then(() => route.abort()), { times: 1 });
   await press(page, "Overwrite");
   await shows(page, "#editor-error", /may have been applied/);
   await press(page, "Overwrite");
   await saved(page);
-  assert.equal((await call("lease/timetolive", { ID: (await get("ttl/a")).lease })).grantedTTL, "600");
+  assert.equal(await ownTtl("ttl/a"), "600");
   assert.equal(await leaseCount(), 2);
 
   await press(page, "New key");
   assert.equal(await field.inputValue(), "");
   await page.locator("#editor-key").fill("ttl/b");
-  await field.fill("2");
+  await field.fill("1");
   await press(page, "Save");
   await saved(page);
   await eventually(async () => assert.equal(await get("ttl/b"), undefined));
 });
 
-test("a refused write leaves no lease", async (t) => {
-  await put("team/motd", "hello");
+test("a key keeps its own TTL through an edit, a restore, and an expiry during the edit", async (t) => {
+  await call("mokv/txn", { success: [{ request_put: { key: btoa("session/a"), value: btoa("first"), ttl: 7200, remaining_ttl: 3500 } }] });
+  const { lease } = await get("session/a");
+  const page = await open(t, "keys?prefix=session/&key=session/a");
+  await shows(page, "#key-detail .facts", /TTL2h 00mExpires5\dm \d\ds left/);
+  await press(page, "Edit");
+  await shows(page, "#editor-guard", /keeps its TTL of 2h 00m and its expiry time/);
+  await page.locator("#editor-value").fill("second");
+  await press(page, "Save");
+  await saved(page);
+  assert.deepEqual([await valueOf("session/a"), (await get("session/a")).lease, await ownTtl("session/a")], ["second", lease, "7200"]);
+  assert.ok(Number((await call("lease/timetolive", { ID: lease })).TTL) <= 3500);
+
+  await press(page, "Delete");
+  await press(page, "Delete");
+  await saved(page);
+  await press(page, "Restore");
+  await press(page, "Save");
+  await saved(page);
+  assert.equal(await ownTtl("session/a"), "7200");
+
+  await press(page, "Edit");
+  await call("lease/revoke", { ID: (await get("session/a")).lease });
+  await press(page, "Save");
+  await shows(page, "#editor-error", /has expired or was deleted/);
+  await press(page, "Create again");
+  await saved(page);
+  assert.equal(await ownTtl("session/a"), "7200");
+});
+
+test("until an upgrade is finalized, a time to live takes an ordinary lease, and a rejected write leaves none", async (t) => {
+  await put("team/a/taken", "hello");
   const before = await leaseCount();
   await enableAccessControl(t);
-  const page = await open(t, "keys?prefix=team/&key=team/motd");
+  const page = await open(t, "keys?prefix=team/");
+  await page.route("**/mokv/txn", (route) => route.fulfill({ status: 400, json: { code: 9, message: "the upgrade is not finalized" } }));
   await signIn(page, "alice");
   await press(page, "New key");
-  await page.locator("#editor-key").fill("team/motd");
   await page.getByLabel("Time to live").fill("600");
-  await press(page, "Save");
-  await shows(page, "#editor-error", ["Permission denied."]);
-  assert.equal(await leaseCount(), before);
+  for (const [key, error] of Object.entries({ "team/motd": /^Permission denied/, "team/a/taken": /already exists/ })) {
+    await page.locator("#editor-key").fill(key);
+    await press(page, "Save");
+    await shows(page, "#editor-error", error);
+    assert.equal(await leaseCount(), before);
+  }
+
+  await press(page, "Overwrite");
+  await saved(page);
+  assert.equal((await call("lease/timetolive", { ID: (await get("team/a/taken")).lease })).grantedTTL, "600");
 });
 
 test("/kv/ serves bytes to its own origin only, and never a page or a script", async (t) => {
