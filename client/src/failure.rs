@@ -160,7 +160,8 @@ impl Error {
     }
 
     /// Returns whether the server lacked space, or a limit was reached. Nothing was changed.
-    pub(crate) fn is_resource_exhausted(&self) -> bool {
+    #[must_use]
+    pub fn is_resource_exhausted(&self) -> bool {
         matches!(self, Error::Other { code, .. } if code == "RESOURCE_EXHAUSTED")
     }
 
