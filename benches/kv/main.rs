@@ -49,9 +49,9 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct BenchOptions {
-    /// Parts and rows to measure [default: all but ghz, workloads, go-client, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands, mirror, counters and expiring]
+    /// Parts and rows to measure [default: all but ghz, workloads, go-client, python, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands, mirror, counters and expiring]
     names: Vec<String>,
-    /// Number of rounds [default: 5; with counters: 3; failover: 200]
+    /// Number of rounds [default: 5; with counters or python: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
     rounds: Option<NonZeroUsize>,
     /// Length of a measurement [default: 1]
@@ -137,9 +137,10 @@ fn run(options: &BenchOptions) -> Result<()> {
         }
         _ => {
             let output = options.output.clone().unwrap_or(temporary.with_file_name("bench"));
-            // A round of `counters` starts sixteen clusters.
-            let has_counters = options.names.iter().any(|name| name.starts_with("counters"));
-            let rounds = rounds(if has_counters { 3 } else { 5 });
+            // A round of `counters` starts sixteen clusters, and one of `python` takes a minute.
+            let is_long =
+                |name: &String| name.starts_with("counters") || name.starts_with("python");
+            let rounds = rounds(if options.names.iter().any(is_long) { 3 } else { 5 });
             parts::BenchSession::new(options, data, output, rounds, duration).run(&machine)
         }
     }

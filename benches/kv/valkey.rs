@@ -28,7 +28,7 @@ pub(crate) const SYNCED: &[&str] =
 
 pub(crate) struct ValkeyCluster {
     servers: Vec<Process>,
-    primary: String,
+    pub(crate) primary: String,
 }
 
 impl ValkeyCluster {

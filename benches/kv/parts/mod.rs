@@ -24,6 +24,7 @@ mod observed;
 mod overload;
 mod pipeline;
 mod plot;
+mod python;
 mod quotas;
 mod rates;
 mod recovery;
@@ -67,6 +68,7 @@ const PARTS: &[BenchPart] = &[
     workloads::PART,
     pipeline::PART,
     go_client::PART,
+    python::PART,
     rates::EVERYDAY,
     flags::IO,
     flags::EXECUTORS,
@@ -100,6 +102,7 @@ const OPTIONAL: &[&str] = &[
     "ghz",
     "workloads",
     "go-client",
+    "python",
     "restart",
     "secure-shards",
     "cores",
