@@ -84,12 +84,12 @@ rotation: ## Run the other long suites, least recently passed first, for ROTATIO
 
 ##@ Measure
 
-bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
+bench: release-server $(if $(BENCH_NEEDS_WHEEL),wheel) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(if $(filter slow-% cloud% overload%,$(PARTS)),$(with_tools) install_programs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs ss:iproute2)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate% mirror%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		$(if $(filter mirror%,$(PARTS)),install_etcd_tool etcdctl;) $(if $(filter commands trips-dev,$(PARTS)),install_programs strace:strace;) \
 		$(if $(filter ghz%,$(PARTS)),install_ghz;) $(if $(filter workloads%,$(PARTS)),install_go;) $(if $(filter go-%,$(PARTS)),install_go; install_nats;) \
-		install_valkey || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
+		$(if $(BENCH_NEEDS_WHEEL),install_bench_python $(WHEELS)/*.whl;) install_valkey || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 ##@ Containers and Kubernetes
 

@@ -2,7 +2,8 @@
 # the checkout. Suites that drive mökv with other programs install these first (tests/tools/install.sh).
 
 # The unoptimised build of `make test`. Any other selection of packages would change the features of dependencies.
-PLAIN := --locked --workspace
+# The Python package is left out, so that the tests compile no PyO3.
+PLAIN := --locked --workspace --exclude mokv-python
 QUICK := target/quick
 # The build for tests under load.
 CHECKED := $(PLAIN) --features mokv-sim/searches --config .cargo/checked.toml
@@ -17,6 +18,10 @@ export SKIPPED_TESTS := $(CURDIR)/target/skipped-tests
 ifeq ($(shell command -v nft),)
 export PATH := $(PATH):/usr/sbin
 endif
+
+# Lets PyO3 build without an interpreter, and without linking to one.
+WITHOUT_PYTHON := PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1
+WHEELS := target/wheels
 
 CARGO_DENY_VERSION := 0.19.0
 CARGO_FUZZ_VERSION := 0.13.2
@@ -83,7 +88,7 @@ format-check: ## Check the formatting
 
 lint: ## Run clippy over every target; a warning is an error
 	$(call step,$@)
-	$(CARGO) clippy $(PLAIN) --features mokv-sim/searches --all-targets -- -D warnings
+	$(WITHOUT_PYTHON) $(CARGO) clippy --locked --workspace --features mokv-sim/searches --all-targets -- -D warnings
 
 # clippy links nothing, so CUSTOM_LIBFUZZER_PATH spares it the build of libFuzzer, which needs C++.
 lint-fuzz: ## Run clippy over the fuzz targets
@@ -219,6 +224,18 @@ go-client: server ## Test the Go package with the race detector: random requests
 	$(call step,$@)
 	tests/interop/go/run $(TOOLS) $(SERVER) package
 
+# CI has run `make test`. PyO3 adds no feature to another crate, so the whole workspace reuses all of that build.
+PYTHON_BUILD := $(if $(CI),--workspace --lib --example quickstart,--package mokv-python)
+python-module: ## Build the extension module of the Python package, unoptimised, in client/python/mokv
+	$(call step,$@)
+	$(need_compilers)
+	$(WITHOUT_PYTHON) $(CARGO) build --locked $(PYTHON_BUILD)
+	cp --remove-destination $(or $(CARGO_TARGET_DIR),target)/debug/libmokv_python.so client/python/mokv/_native.abi3.so
+
+python: server $(call built,python-module) ## Check the Python package with ruff, mypy and stubtest, and test it with real clusters, etcd and gunicorn; TESTS selects
+	$(call step,$@)
+	client/python/tests/run $(TOOLS) $(SERVER) package '$(TESTS)'
+
 chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.3 must render the same
 	$(call step,$@)
 	tests/deploy/chart/run $(TOOLS) $(SERVER) $(OTHER_HELM)
@@ -246,6 +263,17 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/deploy/install/run $(TOOLS) target/dist
+
+wheel: ## Write the optimised wheel and the source distribution of the Python package to target/wheels
+	$(call step,$@)
+	rm -rf $(WHEELS)
+	$(with_tools) install_package_tools; \
+		maturin sdist --manifest-path client/python/Cargo.toml --out $(WHEELS); \
+		maturin build --locked --manifest-path client/python/Cargo.toml --out $(WHEELS)
+
+python-install: server $(call built,wheel python-module) ## Install the Python package from its wheel, its source distribution and the last commit, and run its README's example
+	$(call step,$@)
+	client/python/tests/run $(TOOLS) $(SERVER) install $(WHEELS)
 
 upgrade: server $(call built,process-tests) ## Upgrade clusters of the previous release and go back, and refuse older ones; builds three releases the first time (some minutes)
 	tests/interop/upgrade $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
@@ -279,6 +307,7 @@ recipes: ## Run the programs of docs/recipes.md and docs/patterns.md through cra
 examples: ## Run the first commands of the README, and the programs in examples/ by those of docs/clients.md
 tutorial: ## Run the commands of docs/tutorial.md, and compare their output
 production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
+recipes examples: $(call built,python-module)
 control-plane-slice migrate move import-kubernetes undo-kubernetes import-keys \
 	import-histories mixin-alerts patroni traefik large-puts curl recipes examples tutorial production: server
 	$(call step,$@)
@@ -402,6 +431,7 @@ jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; ne
 
 BENCH := $(ON_RELEASE) $(CARGO) run --release --locked --package mokv-bench
 BENCH_ARGS ?=
+BENCH_NEEDS_WHEEL := $(if $(MOKV_BENCH_PYTHON),,$(filter python%,$(PARTS)))
 
 ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) $(RELEASE_SERVER) target/ghz $(HOST)

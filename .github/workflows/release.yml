@@ -42,8 +42,33 @@ jobs:
         with:
           name: ${{ matrix.runner }}
           path: target/dist/mokv-*
+  wheels:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+      # It builds in a manylinux container, so the wheel also runs with an older glibc than the runner's.
+      - uses: PyO3/maturin-action@v1
+        with:
+          rust-toolchain: 1.100.1
+          manylinux: "2_28"
+          args: --locked --sdist --manifest-path client/python/Cargo.toml --out target/wheels
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          environment-name: tools
+          create-args: python=3.15 pip
+      - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
+      - name: Check that the wheel installs and loads
+        run: pip install target/wheels/*.whl && python -c 'import mokv; mokv.Client()'
+      - uses: actions/upload-artifact@v7
+        with:
+          name: wheels-${{ matrix.runner }}
+          path: target/wheels/*
   publish:
-    needs: dist
+    needs: [dist, wheels]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -56,7 +81,7 @@ jobs:
         with:
           path: target/artifacts
       # Each architecture brings the same chart.
-      - run: install -D -m 644 -t target/dist target/artifacts/*/mokv-*.tar.gz target/artifacts/ubuntu-24.04/mokv-*.tgz
+      - run: install -D -m 644 -t target/dist target/artifacts/ubuntu-*/mokv-*.tar.gz target/artifacts/ubuntu-24.04/mokv-*.tgz
       - name: Publish the images and the chart
         run: >-
           sudo --preserve-env=HOME,PATH,REGISTRY_USER,REGISTRY_PASSWORD,IMAGE_SOURCE
@@ -68,6 +93,7 @@ jobs:
       - name: Draft the release
         run: >-
           gh release create "$GITHUB_REF_NAME" --draft --generate-notes target/dist/*
+          target/artifacts/wheels-*/*.whl target/artifacts/wheels-ubuntu-24.04/*.tar.gz
           --notes "Install with \`helm install kv oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts/mokv --version ${GITHUB_REF_NAME#v}\`."
         env:
           GH_TOKEN: ${{ github.token }}

@@ -81,6 +81,20 @@ install_python() {
         cat "${requirements[@]}" >"$venv/installed.txt"
 }
 
+# Puts the tools that build, check and test the Python package first in PATH.
+install_package_tools() {
+    install_python python-package "$(dirname "${BASH_SOURCE[0]}")/../../client/python/tests/requirements.txt" &&
+        PATH=$tools/python-package/bin:$PATH
+}
+
+# Sets MOKV_BENCH_PYTHON, which has the Python package and the libraries that it is compared with:
+# install_bench_python WHEEL
+install_bench_python() {
+    export MOKV_BENCH_PYTHON=$tools/python-bench/bin/python
+    install_python python-bench "$(dirname "${BASH_SOURCE[0]}")/../../benches/python-client/requirements.txt" &&
+        quietly "$MOKV_BENCH_PYTHON" -m pip install --disable-pip-version-check --force-reinstall "$1"
+}
+
 # Puts the programs of a conda-forge package first in PATH: install_conda PACKAGE VERSION
 install_conda() {
     local prefix=$tools/$1-$2

@@ -24,8 +24,8 @@ def server():
 def kv(server):
     """Returns a client of a store without keys."""
     with server.client() as client:
-        for entry in {entry.key[0] for entry in client.get_prefix("", keys_only=True)}:
-            client.delete_prefix(entry)
+        for prefix in {entry.key[0] for entry in client.get_prefix("", keys_only=True)}:
+            client.delete_prefix(prefix)
         yield client
 
 

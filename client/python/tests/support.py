@@ -1,6 +1,7 @@
 """Servers and child processes for the tests."""
 
 import os
+import re
 import subprocess
 import sys
 import textwrap
@@ -13,6 +14,11 @@ from cluster import MEMBERS, Cluster
 from sandbox import Sandbox
 
 ROOT = Path(__file__).resolve().parents[3]
+README = (ROOT / "client/python/README.md").read_text()
+README_BLOCKS = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+# The output of the first block.
+[README_OUTPUT] = re.findall(r"```text\n(.*?)```", README, re.DOTALL)
+[README_TEST] = (block for block in README_BLOCKS if "mokv_cluster" in block)
 # A bound for waits that should end at once. It is generous, because other tests load the machine.
 LIMIT_S = 60
 
@@ -21,7 +27,7 @@ class Servers(Cluster):
     """A cluster in its own sandbox, which runs during a `with` statement."""
 
     def __init__(self, members=MEMBERS, etcd=(), box=None, **options):
-        self.box = box or Sandbox()
+        self.box, self.is_etcd = box or Sandbox(), bool(etcd)
         super().__init__(self.box, members, etcd, {"MOKV_SHARDS": "1"}, **options)
         self.variables = {"MOKV_ENDPOINTS": ",".join(self.addresses), "PYTHONPATH": os.environ["PYTHONPATH"]}
 
@@ -34,6 +40,17 @@ class Servers(Cluster):
 
     def __exit__(self, *failure):
         self.box.__exit__(*failure)
+
+    def _is_ready(self, name):
+        # Older releases of etcd lack /readyz.
+        return self.fetch(name, "/health" if self.is_etcd else "/readyz")
+
+    @contextmanager
+    def frozen(self, member):
+        """Pauses a member during a block. Unlike the signal alone, it waits until all threads have stopped."""
+        with self.box.paused([member]):
+            os.waitid(os.P_PID, self.box.processes[member].pid, os.WSTOPPED)
+            yield
 
     def client(self, kind=mokv.Client, **options):
         return kind(self.addresses, **{"decode": True, "timeout": LIMIT_S} | options)

@@ -2,12 +2,11 @@
 
 import inspect
 import os
-import re
 from datetime import timedelta
 
 import mokv
 import pytest
-from support import ROOT
+from support import README_BLOCKS, README_OUTPUT, README_TEST
 
 
 def nested(depth):
@@ -82,7 +81,7 @@ def test_an_error_tells_whether_a_write_may_have_happened(server, unreachable):
 
     with server.client(timeout=2) as kv:
         kv.get("k")
-        with server.box.paused(["member"]), pytest.raises(mokv.OutcomeUnknownError) as raised:
+        with server.frozen("member"), pytest.raises(mokv.OutcomeUnknownError) as raised:
             kv.set("k", "")
     assert not isinstance(raised.value, mokv.NotAppliedError)
 
@@ -95,9 +94,8 @@ def test_everything_public_has_a_docstring():
 
 
 def test_each_python_block_of_the_readme_runs(server):
-    for block in re.findall(r"```python\n(.*?)```", (ROOT / "client/python/README.md").read_text(), re.DOTALL):
-        if "mokv_cluster" not in block:
-            server.output(block)
+    printed = server.output("\n".join(block for block in README_BLOCKS if block != README_TEST))
+    assert printed.startswith(README_OUTPUT)
 
 
 def test_generated_code_is_found_beside_the_package(server, tmp_path, monkeypatch):
@@ -109,7 +107,5 @@ def test_generated_code_is_found_beside_the_package(server, tmp_path, monkeypatc
 def test_the_fixture_gives_each_test_an_empty_cluster(pytester, monkeypatch):
     monkeypatch.setenv("MOKV_BINARY", os.environ["MOKV"])
     monkeypatch.setenv("MOKV_CACERT", "production.crt")
-    readme = (ROOT / "client/python/README.md").read_text()
-    [test] = (block for block in re.findall(r"```python\n(.*?)```", readme, re.DOTALL) if "mokv_cluster" in block)
-    pytester.makepyfile(test_first=test, test_second=test)
+    pytester.makepyfile(test_first=README_TEST, test_second=README_TEST)
     pytester.runpytest("-p", "mokv.testing", "-p", "no:cacheprovider").assert_outcomes(passed=2)

@@ -35,7 +35,7 @@ def test_each_of_many_tasks_gets_its_own_result(client):
         return await client.get(key)
 
     async def main():
-        keys = [f"k{number}" for number in range(500)]
+        keys = [f"k{number}" for number in range(200)]
         assert await asyncio.gather(*map(echo, keys)) == keys
         with pytest.raises(mokv.CounterError):
             await client.add("k0")

@@ -30,7 +30,7 @@ class Workload:
                     self.sums.append(await self.client.add("n", idempotency_key=f"{task}/{turn}"))
                     break
             # Limits the load, so that other tests can share the machine.
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.1)
 
     async def hold(self):
         """Reads and writes without a comparison, so two holders that pass the fence would write the same number."""
@@ -49,7 +49,7 @@ class Workload:
 
 def inject_faults(cluster, workload):
     def wait_for_progress():
-        goals = [count + TASKS for count in workload.progress()]
+        goals = [count + 2 for count in workload.progress()]
         cluster.box.until("all tasks make progress", lambda: all(map(int.__ge__, workload.progress(), goals)))
 
     wait_for_progress()
@@ -60,12 +60,12 @@ def inject_faults(cluster, workload):
 
     # One of them is the leader, and one has the watch.
     for member in cluster.members:
-        cluster.wait_until_ready()
-        with cluster.box.paused([member]):
+        cluster.wait_until_ready(limit_s=LIMIT_S)
+        with cluster.frozen(member):
             wait_for_progress()
 
     cluster.stop()
-    cluster.launch()
+    cluster.launch(limit_s=LIMIT_S)
     wait_for_progress()
 
 

@@ -4,15 +4,13 @@ $WHEELS has the wheel and the source distribution. The git URL installs the last
 """
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support import ROOT
+from support import README_BLOCKS, README_OUTPUT, README_TEST, ROOT
 
-README = (ROOT / "client/python/README.md").read_text()
 # pip compiles twice. Unoptimised, and with the checkout's settings, it reuses the dependencies of `make python`.
 BUILD = {
     "CARGO_TARGET_DIR": os.environ.get("CARGO_TARGET_DIR", str(ROOT / "target")),
@@ -34,10 +32,8 @@ def test_an_installation_runs_the_example_and_has_the_fixture(server, tmp_path, 
     run("venv/bin/pip", "install", "--disable-pip-version-check", requirement, f"pytest=={pytest.__version__}", **BUILD)
 
     server.command("delete", "--prefix", "app/")
-    example, shown = re.search(r"```python\n(.*?)```.*?```text\n(.*?)```", README, re.DOTALL).groups()
-    assert run("venv/bin/python", "-c", example) == shown
+    assert run("venv/bin/python", "-c", README_BLOCKS[0]) == README_OUTPUT
 
-    [test] = (block for block in re.findall(r"```python\n(.*?)```", README, re.DOTALL) if "mokv_cluster" in block)
-    (tmp_path / "test_readme.py").write_text(test)
+    (tmp_path / "test_readme.py").write_text(README_TEST)
     assert "1 passed" in run("venv/bin/pytest", "test_readme.py", MOKV_BINARY=os.environ["MOKV"])
     assert all(any(tmp_path.glob(f"venv/lib/*/site-packages/mokv/{name}")) for name in ("py.typed", "_native.pyi"))

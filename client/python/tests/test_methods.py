@@ -16,7 +16,6 @@ from sandbox import until
 @pytest.fixture(scope="module", params=["mokv", "etcd"])
 def server(request):
     with Servers(["member"], [os.environ["ETCD"]] if request.param == "etcd" else ()) as servers:
-        servers.is_etcd = request.param == "etcd"
         yield servers
 
 

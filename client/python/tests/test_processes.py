@@ -122,7 +122,7 @@ def test_the_interpreter_exits_with_everything_open_and_its_member_frozen(kv, se
     """
     with server.python(program) as process:
         assert process.stdout.readline() == "open\n"
-        with server.box.paused(["member"]):
+        with server.frozen("member"):
             assert process.communicate("\n", timeout=PROMPT_S) == ("", "")
         assert process.returncode == 0
 
