@@ -1,36 +1,26 @@
 """Sets, gets and conditionally writes a key, and watches another one expire."""
 
-import os
-
-import etcd3gw
+import mokv
 
 
 def main() -> None:
-    # This library calls one member.
-    host, port = os.environ.get("MOKV_ENDPOINTS", "127.0.0.1:8400").split(",")[0].rsplit(":", 1)
-    client = etcd3gw.client(host=host.strip("[]"), port=int(port), timeout=10)
+    with mokv.Client(decode=True) as kv:
+        revision = kv.set("example/greeting", "hello")
+        print("get:", kv.get("example/greeting"))
 
-    client.put("example/greeting", "hello")
-    [value] = client.get("example/greeting")
-    print("get:", value.decode())
+        # Writes only if the key still has that revision, so the second attempt fails.
+        for new in ("hi", "hey"):
+            is_written = kv.set("example/greeting", new, if_revision=revision)
+            print(f"set {new}:", "written" if is_written else "conflict")
 
-    # Writes only if the key still has the value that was read, so the second attempt fails.
-    for new in ("hi", "hey"):
-        is_written = client.replace("example/greeting", value, new)
-        print(f"set {new}:", "written" if is_written else "conflict")
-
-    events, cancel = client.watch("example/session")
-    try:
-        # The key is deleted with its lease, after 2 seconds. `lease.refresh()` would extend that.
-        lease = client.lease(ttl=2)
-        client.put("example/session", "alive", lease)
-        for event in events:
-            if event.get("type") == "DELETE":
-                print("watch: expired")
-                break
-            print("watch:", event["kv"]["value"].decode())
-    finally:
-        cancel()
+        with kv.watch("example/session") as events:
+            # The key is deleted after 2 seconds. `kv.renew` would extend that.
+            kv.set("example/session", "alive", ttl=2)
+            for event in events:
+                if event.value is None:
+                    print("watch: expired")
+                    break
+                print("watch:", event.value)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,14 @@
 """Runs the README's first commands, the examples, and the code of proto/README.md beside etcd's libraries."""
 
+import itertools
 import os
 import re
 import shutil
 import subprocess
 import sys
 import unittest
+from base64 import b64encode
+from functools import partial
 from pathlib import Path
 
 from cluster import ETCDCTL_TIMEOUTS, Cluster
@@ -27,6 +30,12 @@ list(pipeline_pb2_grpc.PipelineStub(channel).Run(iter([pipeline_pb2.PipelineRequ
 print(kv_pb2_grpc.KVStub(channel).Get(pipeline_pb2.PipelineCall(get={"key": "k"}).get).value)
 add = txn_pb2.TxnRequest(success=[{"request_add": {"key": b"n", "amount": -7}}])
 print(txn_pb2_grpc.KVStub(channel).Txn(add).responses[0].response_add.sum)
+"""
+NODE_WATCH = """
+import { Etcd3 } from "etcd3";
+%s
+const watcher = await client.watch().key("k").create();
+watcher.on("put", ({ value }) => console.log(`${value}`));
 """
 BESIDE_CLIENTV3 = """package main
 
@@ -80,7 +89,11 @@ class FirstPrograms(unittest.TestCase):
     def test_each_example_prints_what_the_manual_shows(self) -> None:
         shown = (DOCS / "clients.md").read_text().split("```text\n")[1].split("```")[0]
         [command] = scripts("clients.md", "A first program")
-        printed = self.output(self.box.directory, *command)
+        # `make python-install` tests pip's build of the package, which takes minutes.
+        requirements = self.examples / "python/requirements.txt"
+        self.assertTrue((EXAMPLES / "python" / requirements.read_text().split()[0] / "pyproject.toml").exists())
+        requirements.write_text("")
+        printed = self.output(self.box.directory, "env", f"PYTHONPATH={DOCS.parent}/client/python", *command)
         self.assertEqual(printed.count(shown), len(list(self.examples.glob("*/main.*"))), printed)
 
     def generate(self, directory: Path, heading: str, functions: str) -> None:
@@ -101,33 +114,23 @@ class FirstPrograms(unittest.TestCase):
         self.generate(self.box.directory, "Generate code for Python", f'python3() {{ {PYTHON} "$@"; }}')
         self.assertEqual(self.output(self.box.directory, PYTHON, "-c", BESIDE_AETCD), "b'v'\n-7\n")
 
-    def test_the_loop_for_aetcd_outlasts_the_restart_of_each_member(self) -> None:
-        endpoints = ",".join(self.cluster.addresses)
+    def test_a_watch_of_node_outlasts_the_freeze_of_each_member(self) -> None:
+        def is_watched(member: str) -> bool:
+            self.cluster.fetch(member, "/v3/kv/put", b'{"key": "aw==", "value": "%s"}' % b64encode(value.encode()))
+            return f"{value}\n" in self.box.log("watch").read_text()
 
-        def mokv(*arguments: str) -> None:
-            self.output(self.box.directory, os.environ["MOKV"], "--timeout=60s", *arguments)
+        options = (DOCS / "clients.md").read_text().split("```js\n")[1].split("```")[0]
+        (self.examples / "node/node_modules").symlink_to(EXAMPLES / "node/node_modules")
+        (program := self.examples / "node/watch.js").write_text(NODE_WATCH % options)
+        self.box.start("watch", ["node", str(program)], MOKV_ENDPOINTS=",".join(self.cluster.addresses))
+        value = "first"
+        self.box.until("the program watches", partial(is_watched, self.cluster.members[0]))
 
-        def is_watched() -> bool:
-            """Writes a new value, since the program may have got the last one from its read."""
-            values.append(f"value-{len(values)}")
-            mokv("--user=root:secret", "set", "app/key", values[-1])
-            return any(f"PUT app/key {value}\n" in self.box.log("follow").read_text() for value in values[first:])
-
-        values: list[str] = []
-        mokv("user", "add", "root:secret")
-        mokv("auth", "enable")
-        command = [PYTHON, str(self.examples / "python/follow.py")]
-        self.box.start("follow", command, MOKV_ENDPOINTS=endpoints, MOKV_USER="root", MOKV_PASSWORD="secret")
-        first = 0
-        self.box.until("the program watches", is_watched)
-
-        for stop in (self.box.terminate, self.box.kill):
-            for member in self.cluster.members:
-                stop(member)
-                first = len(values)
-                self.box.until(f"the program watches without {member}", is_watched)
-                self.cluster.start(member)
-                self.cluster.wait_until_ready()
+        for frozen, other in itertools.pairwise([*self.cluster.members, self.cluster.members[0]]):
+            value = f"without {frozen}"
+            with self.box.paused([frozen]):
+                self.box.until(f"the program watches {value}", partial(is_watched, other))
+            self.cluster.wait_until_ready()
 
 
 if __name__ == "__main__":

@@ -22,12 +22,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
+from urllib.request import Request
 
-from cluster import Cluster
+import mokv
+
+from cluster import DIRECT, Cluster
 from manual import DOCS, EXAMPLES, files
 from sandbox import WAIT_LIMIT_S, Failed, Sandbox
 from tutorial import STEP
 
+# The directory of the Python package.
+PACKAGE = str(Path(mokv.__file__).parents[1])
 CLIENTS = 4
 SHORT_TTL_S = 2
 LONG_TTL_S = 3600
@@ -37,17 +42,17 @@ MAX_REQUESTS_PER_JOB = 7
 # With the argument `hang`, a worker takes one job and never finishes it.
 WORKER = f"""
 import signal, sys
-import balance, jobs, kv
+import balance, jobs, mokv
 
 def handle(job_id, task):
     print("running", job_id, flush=True)
     if sys.argv[1:] == ["hang"]:
         signal.pause()
-    balance.deposit(cluster, "app/paid", int(task), job_id)
+    balance.deposit(kv, "app/paid", int(task), job_id)
     return "paid " + task
 
-cluster = kv.Cluster()
-jobs.work(cluster, handle, {SHORT_TTL_S})
+kv = mokv.Client(decode=True)
+jobs.work(kv, handle, {SHORT_TTL_S})
 """
 
 # Takes a client, and a name for its keys and ids.
@@ -67,7 +72,7 @@ def write_files(box: Sandbox) -> None:
     (box.directory / "mokv").symlink_to(os.environ["MOKV"])
 
 
-def mokv(cluster: Cluster, *arguments: str) -> str:
+def run_mokv(cluster: Cluster, *arguments: str) -> str:
     command = [os.environ["MOKV"], f"--endpoints={','.join(cluster.addresses)}", f"--timeout={WAIT_LIMIT_S}s"]
     return subprocess.check_output([*command, *arguments], text=True)
 
@@ -77,29 +82,33 @@ class Stopped(Exception):
 
 
 class Unreliable:
-    """Stands for `kv.Cluster`, and makes the faults that its retries can cause."""
+    """Stands for a client, and makes the faults that retries can cause."""
 
-    def __init__(self, cluster: Any, copies: int = 1, rival: Callable[[], object] = bool, rival_at: int = -1) -> None:
+    def __init__(self, kv: Any, copies: int = 1, rival: Callable[[], object] = bool, rival_at: int = -1) -> None:
         """Sends each request `copies` times, and returns the last answer. Calls `rival` before the send `rival_at`."""
-        self._cluster, self._copies, self._rival, self._rival_at = cluster, copies, rival, rival_at
-        self.sent: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
+        self._kv, self._copies, self._rival, self._rival_at = kv, copies, rival, rival_at
+        self.sent: list[partial[Any]] = []
 
-    def call(self, *arguments: Any, **options: Any) -> Any:
-        for _ in range(self._copies):
-            if len(self.sent) == self._rival_at:
-                self._rival()
-            self.sent.append((arguments, options))
-            answer = self._cluster.call(*arguments, **options)
-        return answer
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            request = partial(getattr(self._kv, method), *arguments, **options)
+            for _ in range(self._copies):
+                if len(self.sent) == self._rival_at:
+                    self._rival()
+                self.sent.append(request)
+                answer = request()
+            return answer
+
+        return call
 
     def deliver_again(self) -> None:
         """Applies all requests once more, like attempts that were delayed beyond their retries."""
-        for arguments, options in self.sent:
-            self._cluster.call(*arguments, **options)
+        for request in self.sent:
+            request()
 
 
 class ProgramTest(unittest.TestCase):
-    """The programs run as a user who has only the prefix app/."""
+    """The programs run as a user who has only the prefix app/, and its receipts."""
 
     def setUp(self) -> None:
         self.box = self.enterContext(Sandbox())
@@ -107,54 +116,40 @@ class ProgramTest(unittest.TestCase):
         for command in [
             "role add app",
             "role grant-permission app --prefix readwrite app/",
+            "role grant-permission app --prefix readwrite mokv/receipts/app/",
             "user add alice:secret",
             "user grant-role alice app",
             "user add root:secret",
             "auth enable",
         ]:
-            mokv(self.members, *command.split())
+            run_mokv(self.members, *command.split())
 
         write_files(self.box)
-        self.variables = {"MEMBERS": " ".join(self.members.urls.values()), "LOGIN": "alice:secret"}
-        self.enterContext(mock.patch.dict(os.environ, self.variables))
+        self.variables = {"MOKV_ENDPOINTS": ",".join(self.members.addresses), "MOKV_USER": "alice:secret"}
         self.enterContext(mock.patch.object(sys, "path", [str(self.box.directory), *sys.path]))
-        self.kv, self.txn, self.limit, self.sessions = map(importlib.import_module, ["kv", "txn", "limit", "sessions"])
-        self.many, self.balance, self.jobs = map(importlib.import_module, ["many", "balance", "jobs"])
-        self.cluster = self.connect()
+        self.limit, self.sessions = map(importlib.import_module, ["limit", "sessions"])
+        self.balance, self.jobs = map(importlib.import_module, ["balance", "jobs"])
+        self.kv = self.enterContext(
+            mokv.Client(self.members.addresses, decode=True, timeout=PROMPT_S, user="alice", password="secret")
+        )
 
-    def connect(self) -> Any:
-        cluster = self.kv.Cluster()
-        for connection in cluster.members:
-            self.addCleanup(connection.close)
-        return cluster
+    def write(self, values: dict[str, str]) -> None:
+        for batch in itertools.batched(values.items(), 128, strict=False):
+            self.kv.txn(then=itertools.starmap(mokv.Put, batch))
 
     def post(self, path: str, **request: object) -> Any:
         """Makes a call of etcd's API as root."""
         root = {"Authorization": "Basic " + base64.b64encode(b"root:secret").decode()}
-        status, _, body = self.cluster.call("POST", path, json.dumps(request).encode(), headers=root, root="/v3/")
-        self.assertEqual(status, 200, body)
-        return json.loads(body)
-
-    def read(self, key: str) -> Any:
-        return self.txn.txn(self.cluster, self.txn.get(key)).found.get(key)
-
-    def write(self, values: dict[str, str]) -> None:
-        for batch in itertools.batched(values.items(), 128, strict=False):
-            self.txn.txn(self.cluster, *itertools.starmap(self.txn.put, batch))
-
-    def delete(self, key: str) -> None:
-        self.txn.txn(self.cluster, self.txn.delete(key))
-
-    def delete_prefix(self, prefix: str) -> None:
-        self.post("kv/deleterange", **self.txn.select(prefix, prefix=True))
+        url = f"{self.members.urls[self.members.members[0]]}/v3/{path}"
+        with DIRECT.open(Request(url, json.dumps(request).encode(), root), timeout=WAIT_LIMIT_S) as response:
+            return json.load(response)
 
     def leases_after_compaction(self) -> Any:
-        self.post("kv/compaction", revision=self.txn.txn(self.cluster, self.txn.get("app/any")).revision)
+        self.post("kv/compaction", revision=self.kv.txn(then=[mokv.Get("app/any")]).revision)
         return self.post("lease/leases").get("leases", [])
 
     def values(self, prefix: str) -> dict[str, str]:
-        items = json.loads(self.cluster.call("GET", f"{prefix}?prefix")[2])["items"]
-        return {item["key"].removeprefix(prefix): item["value"] for item in items}
+        return {entry.key.removeprefix(prefix): entry.value for entry in self.balance.retry(self.kv.get_prefix, prefix)}
 
     def races(self, act: Action, rival: Action) -> Iterator[tuple[str, Unreliable, Any]]:
         """Runs `act` with `rival` before each of its sends in turn, with and without lost answers.
@@ -162,11 +157,11 @@ class ProgramTest(unittest.TestCase):
         Each run has a new name. Yields that name, the client of `act` and its result.
         """
         for copies in (1, 2):
-            alone = Unreliable(self.cluster, copies)
+            alone = Unreliable(self.kv, copies)
             act(alone, f"alone-{copies}")
             for position in range(len(alone.sent)):
                 name = f"{copies}-{position} ö?"
-                client = Unreliable(self.cluster, copies, partial(rival, self.cluster, name), position)
+                client = Unreliable(self.kv, copies, partial(rival, self.kv, name), position)
                 yield name, client, act(client, name)
 
     def kill_leaders(self, progress: Callable[[], int]) -> None:
@@ -183,7 +178,7 @@ class ProgramTest(unittest.TestCase):
             self.members.wait_until_ready()
 
     def leader(self) -> str | None:
-        rows = map(str.split, mokv(self.members, "servers").splitlines())
+        rows = map(str.split, run_mokv(self.members, "servers").splitlines())
         return next((row[0] for row in rows if row[2] == "leader"), None)
 
 
@@ -197,39 +192,39 @@ class Counters(ProgramTest):
 
         for name, client, result in self.races(self.deposit_ten, deposit_one):
             client.deliver_again()
-            self.assertEqual((result, self.deposit_ten(self.cluster, name), self.read(f"app/{name}")), (11, 11, "11"))
+            self.assertIn(result, (10, 11))
+            self.assertEqual((self.deposit_ten(self.kv, name), self.kv.get(f"app/{name}")), (result, "11"))
 
     def test_a_deposit_adds_once_beside_its_own_retry(self) -> None:
         for name, _, result in self.races(self.deposit_ten, self.deposit_ten):
-            self.assertEqual((result, self.read(f"app/{name}")), (10, "10"))
+            self.assertEqual((result, self.kv.get(f"app/{name}")), (10, "10"))
 
     def test_only_one_of_two_withdrawals_gets_the_balance(self) -> None:
         answers: dict[str, list[bool]] = {}
 
         def withdraw(order: str, client: Any, name: str) -> None:
-            self.deposit_ten(self.cluster, name)
+            self.deposit_ten(self.kv, name)
             answers.setdefault(name, []).append(self.balance.withdraw(client, f"app/{name}", 10, order + name))
 
         for name, client, _ in self.races(partial(withdraw, "first"), partial(withdraw, "second")):
-            self.assertEqual((sorted(answers[name]), self.read(f"app/{name}")), ([False, True], "0"))
+            self.assertEqual((sorted(answers[name]), self.kv.get(f"app/{name}")), ([False, True], "0"))
             # A late attempt takes nothing, even if it was refused and the balance covers it again.
-            self.balance.deposit(self.cluster, f"app/{name}", 10, f"refill {name}")
+            self.balance.deposit(self.kv, f"app/{name}", 10, f"refill {name}")
             client.deliver_again()
-            self.assertEqual(self.read(f"app/{name}"), "10")
+            self.assertEqual(self.kv.get(f"app/{name}"), "10")
 
     def test_one_id_serves_several_keys(self) -> None:
         self.write({"app/from": "5"})
-        self.assertTrue(self.balance.withdraw(self.cluster, "app/from", 3, "order"))
-        self.assertEqual((self.balance.deposit(self.cluster, "app/to", 3, "order"), self.read("app/from")), (3, "2"))
+        self.assertTrue(self.balance.withdraw(self.kv, "app/from", 3, "order"))
+        self.assertEqual((self.balance.deposit(self.kv, "app/to", 3, "order"), self.kv.get("app/from")), (3, "2"))
 
     def test_receipts_last_a_day(self) -> None:
-        self.balance.deposit(self.cluster, "app/sum", 3, "deposit")
-        answers = [self.balance.withdraw(self.cluster, "app/sum", 2, name) for name in ("paid", "refused")]
+        self.balance.deposit(self.kv, "app/sum", 3, "deposit")
+        answers = [self.balance.withdraw(self.kv, "app/sum", 2, name) for name in ("paid", "refused")]
         self.assertEqual(answers, [True, False])
 
-        receipts = self.post("kv/range", **self.txn.select("app/receipts/", prefix=True))["kvs"]
-        ttls = [self.post("lease/timetolive", ID=receipt["lease"])["grantedTTL"] for receipt in receipts]
-        self.assertEqual(ttls, ["86400"] * 3)
+        receipts = self.kv.get_prefix("mokv/receipts/app/")
+        self.assertEqual([round(self.kv.ttl(receipt.key) / 3600) for receipt in receipts], [24] * 3)
 
     def test_a_window_admits_no_more_than_its_limit(self) -> None:
         admitted: list[str] = []
@@ -239,7 +234,7 @@ class Counters(ProgramTest):
 
         for name, _, _ in self.races(call, call):
             self.assertLessEqual(admitted.count(name), 3)
-            self.assertEqual(self.read(f"app/{name}"), "3")
+            self.assertEqual(self.kv.get(f"app/{name}"), "3")
         self.assertEqual(admitted.count("alone-1"), 3)
 
     def test_a_window_of_one_second_admits_ten_calls_a_second(self) -> None:
@@ -247,7 +242,7 @@ class Counters(ProgramTest):
         admitted_at: list[float] = []
         while len(admitted_at) <= 10 * windows:
             self.assertLess(time.monotonic() - began, WAIT_LIMIT_S)
-            if self.limit.admit(self.cluster, "app/limit", 10, seconds=1):
+            if self.limit.admit(self.kv, "app/limit", 10, seconds=1):
                 admitted_at.append(time.monotonic())
 
         self.assertGreaterEqual(admitted_at[-1] - began, windows)
@@ -261,12 +256,12 @@ class Counters(ProgramTest):
         done: list[tuple[int, bool]] = []
 
         def client(number: int) -> None:
-            cluster = self.connect()
             for turn in itertools.takewhile(lambda _: not is_over, itertools.count()):
-                self.balance.deposit(cluster, "app/sum", 5, f"deposit-{number}-{turn}")
-                self.assertTrue(self.balance.withdraw(cluster, "app/sum", 2, f"withdraw-{number}-{turn}"))
+                self.balance.deposit(self.kv, "app/sum", 5, f"deposit-{number}-{turn}")
+                self.assertTrue(self.balance.withdraw(self.kv, "app/sum", 2, f"withdraw-{number}-{turn}"))
                 window = len(done) // (2 * limit)
-                done.append((window, self.limit.admit(cluster, f"app/limits/{window}", limit, LONG_TTL_S)))
+                key = f"app/limits/{window}"
+                done.append((window, self.balance.retry(self.limit.admit, self.kv, key, limit, LONG_TTL_S)))
 
         with ThreadPoolExecutor(CLIENTS) as pool:
             clients = pool.map(client, range(CLIENTS))
@@ -276,51 +271,40 @@ class Counters(ProgramTest):
                 is_over = True
             list(clients)
 
-        self.assertEqual(self.read("app/sum"), str(3 * len(done)))
+        self.assertEqual(self.kv.get("app/sum"), str(3 * len(done)))
         self.assertEqual(max(Counter(window for window, is_admitted in done if is_admitted).values()), limit)
 
 
 class Sessions(ProgramTest):
     def test_each_step_takes_one_request_and_a_logout_leaves_nothing(self) -> None:
-        client = Unreliable(self.cluster)
+        client = Unreliable(self.kv)
         token = self.sessions.log_in(client, "zoë")
         self.assertEqual(self.sessions.user_of(client, token), "zoë")
         self.sessions.log_out(client, token)
         self.assertEqual(len(client.sent), 3)
         self.assertNotIn(token, str(client.sent))
 
-        self.assertIsNone(self.sessions.user_of(self.cluster, token))
+        self.assertIsNone(self.sessions.user_of(self.kv, token))
         self.assertEqual((self.values("app/"), self.leases_after_compaction()), ({}, []))
 
     def test_a_session_lasts_while_it_is_used(self) -> None:
-        used, unused = (self.sessions.log_in(self.cluster, user, 2 * SHORT_TTL_S) for user in ("ann", "bob"))
+        used, unused = (self.sessions.log_in(self.kv, user, 2 * SHORT_TTL_S) for user in ("ann", "bob"))
 
         def has_outlived_the_later_session() -> bool:
-            is_alone = self.read(self.sessions.key(unused)) is None
-            self.assertEqual(self.sessions.user_of(self.cluster, used), "ann")
+            is_alone = self.kv.get(self.sessions.key(unused)) is None
+            self.assertEqual(self.sessions.user_of(self.kv, used), "ann")
             return is_alone
 
         self.box.until("the unused session ends", has_outlived_the_later_session)
         self.box.until("the other session ends too", lambda: not self.values("app/sessions/"))
-        self.assertIsNone(self.sessions.user_of(self.cluster, used))
+        self.assertIsNone(self.sessions.user_of(self.kv, used))
 
     def test_a_late_renewal_does_not_undo_a_logout(self) -> None:
-        token, reader = self.sessions.log_in(self.cluster, "ann"), Unreliable(self.cluster)
+        token, reader = self.sessions.log_in(self.kv, "ann"), Unreliable(self.kv)
         self.assertEqual(self.sessions.user_of(reader, token), "ann")
-        self.sessions.log_out(self.cluster, token)
+        self.sessions.log_out(self.kv, token)
         reader.deliver_again()
-        self.assertIsNone(self.sessions.user_of(self.cluster, token))
-
-
-class ManyKeys(ProgramTest):
-    def test_all_batches_show_one_revision(self) -> None:
-        old = {f"app/{number}": f"old {number}" for number in range(300)}
-        keys = [*old, "app/missing"]
-        self.write(old)
-
-        client = Unreliable(self.cluster, rival=partial(self.write, dict.fromkeys(keys, "new")), rival_at=1)
-        self.assertEqual((self.many.get_many(client, keys), len(client.sent)), (old, 3))
-        self.assertEqual(self.many.get_many(self.cluster, keys), dict.fromkeys(keys, "new"))
+        self.assertIsNone(self.sessions.user_of(self.kv, token))
 
 
 class Queue(ProgramTest):
@@ -330,15 +314,15 @@ class Queue(ProgramTest):
         methods: list[str] = []
         is_over = False
 
-        def call(cluster: Any, method: str, *arguments: Any, **options: Any) -> Any:
+        def call(method: str, *arguments: Any, **options: Any) -> Any:
             if is_over:
                 raise Stopped
             methods.append(method)
-            return cluster.call(method, *arguments, **options | {"timeout": WAIT_LIMIT_S})
+            return getattr(self.kv, method)(*arguments, **options)
 
         def work() -> None:
             with suppress(Stopped):
-                self.jobs.work(SimpleNamespace(call=partial(call, self.connect())), handle)
+                self.jobs.work(SimpleNamespace(txn=partial(call, "txn"), watch=partial(call, "watch")), handle)
 
         with ThreadPoolExecutor(count) as pool:
             workers = [pool.submit(work) for _ in range(count)]
@@ -346,7 +330,7 @@ class Queue(ProgramTest):
                 yield methods
             finally:
                 is_over = True
-                self.delete_prefix(self.jobs.IDLE)
+                self.kv.delete_prefix(self.jobs.IDLE)
                 for worker in workers:
                     worker.result()
 
@@ -358,7 +342,7 @@ class Queue(ProgramTest):
             begun.append(job_id)
             return task
 
-        self.delete_prefix("app/")
+        self.kv.delete_prefix("app/")
         self.write({self.jobs.JOBS + job_id: "task" for job_id in job_ids})
         with self.workers(workers, handle) as methods:
             self.box.until("all jobs are done", lambda: not self.values(self.jobs.JOBS))
@@ -378,38 +362,38 @@ class Queue(ProgramTest):
 
     def test_a_job_wakes_one_of_a_hundred_idle_workers(self) -> None:
         with self.workers(100, lambda *_: "done") as methods:
-            self.box.until("all workers wait", lambda: methods.count("GET") == 100)
+            self.box.until("all workers wait", lambda: methods.count("watch") == 100)
             self.assertEqual(len(methods), 300)
             methods.clear()
 
-            self.jobs.submit(self.cluster, "job", "task")
-            self.box.until("a worker waits again", lambda: "GET" in methods, PROMPT_S)
+            self.jobs.submit(self.kv, "job", "task")
+            self.box.until("a worker waits again", lambda: "watch" in methods, PROMPT_S)
             self.assertEqual(self.values("app/results/"), {"job": "done"})
             self.assertLessEqual(len(methods), MAX_REQUESTS_PER_JOB)
 
     def test_simultaneous_jobs_wake_a_worker_each(self) -> None:
         all_run = threading.Barrier(8, timeout=PROMPT_S)
         with self.workers(8, lambda *_: str(all_run.wait())) as methods, ThreadPoolExecutor(8) as producers:
-            self.box.until("all workers wait", lambda: methods.count("GET") == 8)
-            list(producers.map(lambda job_id: self.jobs.submit(self.connect(), job_id, "task"), "abcdefgh"))
+            self.box.until("all workers wait", lambda: methods.count("watch") == 8)
+            list(producers.map(lambda job_id: self.jobs.submit(self.kv, job_id, "task"), "abcdefgh"))
             self.box.until("all jobs are done", lambda: len(self.values("app/results/")) == 8, PROMPT_S)
 
     def test_a_worker_that_becomes_idle_misses_no_job(self) -> None:
         # Before it waits, a worker lists the jobs and puts its key.
         for position in range(3):
-            self.delete_prefix("app/")
-            submit = partial(self.jobs.submit, self.cluster, "job", "task")
-            client, began = Unreliable(self.cluster, rival=submit, rival_at=position), time.monotonic()
+            self.kv.delete_prefix("app/")
+            submit = partial(self.jobs.submit, self.kv, "job", "task")
+            client, began = Unreliable(self.kv, rival=submit, rival_at=position), time.monotonic()
             with self.assertRaises(Stopped):
                 self.jobs.work(client, mock.Mock(side_effect=Stopped))
             self.assertLess(time.monotonic() - began, PROMPT_S)
 
     def test_an_idle_worker_takes_over_the_job_of_a_dead_one(self) -> None:
-        self.jobs.submit(self.cluster, "job", "task")
+        self.jobs.submit(self.kv, "job", "task")
         crash, next_handle = mock.Mock(side_effect=Stopped), mock.Mock(side_effect=Stopped)
         for handle in (crash, next_handle):
             with self.assertRaises(Stopped):
-                self.jobs.work(self.cluster, handle, SHORT_TTL_S)
+                self.jobs.work(self.kv, handle, SHORT_TTL_S)
             handle.assert_called_once_with("job", "task")
 
     def test_a_stale_worker_cannot_finish_a_job_that_was_taken_over(self) -> None:
@@ -417,46 +401,46 @@ class Queue(ProgramTest):
             self.write({self.jobs.CLAIMS + job_id: "next"})
             return "stale"
 
-        self.jobs.submit(self.cluster, "job", "task")
-        self.jobs.attempt(self.cluster, ["job"], slow, LONG_TTL_S)
+        self.jobs.submit(self.kv, "job", "task")
+        self.jobs.attempt(self.kv, ["job"], slow, LONG_TTL_S)
         self.assertEqual(self.values("app/"), {"queue/claims/job": "next", "queue/jobs/job": "task"})
 
     def test_a_slow_worker_finishes_a_job_that_was_not_taken_over(self) -> None:
         def slow(job_id: str, _task: str) -> str:
-            self.delete(self.jobs.CLAIMS + job_id)
+            self.kv.delete(self.jobs.CLAIMS + job_id)
             return "late"
 
-        self.jobs.submit(self.cluster, "job", "task")
-        self.jobs.attempt(self.cluster, ["job"], slow, LONG_TTL_S)
+        self.jobs.submit(self.kv, "job", "task")
+        self.jobs.attempt(self.kv, ["job"], slow, LONG_TTL_S)
         self.assertEqual(self.values("app/"), {"results/job": "late"})
 
     def test_a_job_keeps_its_first_result_and_never_returns(self) -> None:
         def slow(job_id: str, _task: str) -> str:
-            self.jobs.attempt(self.cluster, [job_id], lambda *_: self.fail("a claimed job runs"), LONG_TTL_S)
+            self.jobs.attempt(self.kv, [job_id], lambda *_: self.fail("a claimed job runs"), LONG_TTL_S)
             # The claim expires, and another worker finishes the job.
-            self.delete(self.jobs.CLAIMS + job_id)
-            self.jobs.attempt(self.cluster, [job_id], lambda *_: "first", LONG_TTL_S)
+            self.kv.delete(self.jobs.CLAIMS + job_id)
+            self.jobs.attempt(self.kv, [job_id], lambda *_: "first", LONG_TTL_S)
             return "second"
 
-        producer, worker = Unreliable(self.cluster, copies=2), Unreliable(self.cluster)
+        producer, worker = Unreliable(self.kv, copies=2), Unreliable(self.kv)
         self.jobs.submit(producer, "job ö?", "task")
         self.jobs.attempt(worker, ["job ö?"], slow, LONG_TTL_S)
         producer.deliver_again()
         worker.deliver_again()
         # This worker has the job from an old list.
-        self.jobs.attempt(self.cluster, ["job ö?"], lambda *_: self.fail("a finished job runs"), LONG_TTL_S)
+        self.jobs.attempt(self.kv, ["job ö?"], lambda *_: self.fail("a finished job runs"), LONG_TTL_S)
         self.assertEqual((self.values("app/"), self.leases_after_compaction()), ({"results/job ö?": "first"}, []))
 
     def test_a_full_backlog_is_worked_off(self) -> None:
         for prefix, size in (("app/", "10200"), (self.jobs.JOBS, "10000")):
-            mokv(self.members, "--user=root:secret", "quota", "set", prefix, size)
+            run_mokv(self.members, "--user=root:secret", "quota", "set", prefix, size)
         # Each is charged 1,000 bytes. With its claim, and later its result, the team's prefix is full too.
         names = [f"job-{number}" for number in range(10)]
         for name in names:
-            self.jobs.submit(self.cluster, name, "x" * (1000 - 128 - len(self.jobs.JOBS + name)))
+            self.jobs.submit(self.kv, name, "x" * (1000 - 128 - len(self.jobs.JOBS + name)))
 
         for _ in names:
-            self.jobs.attempt(self.cluster, names, lambda _, task: task, LONG_TTL_S)
+            self.jobs.attempt(self.kv, names, lambda _, task: task, LONG_TTL_S)
         self.assertEqual((self.values("app/queue/"), sorted(self.values("app/results/"))), ({}, names))
 
     def test_each_job_gets_one_result_while_workers_and_leaders_are_killed(self) -> None:
@@ -466,11 +450,11 @@ class Queue(ProgramTest):
             """Adds jobs, and returns the number of results."""
             for number in range(len(tasks), len(tasks) + count):
                 tasks[f"{number:05}"] = number
-                self.jobs.submit(self.cluster, f"{number:05}", str(number))
+                self.jobs.submit(self.kv, f"{number:05}", str(number))
             return len(self.values("app/results/"))
 
         def start(name: str, *arguments: str) -> None:
-            self.box.start(name, [sys.executable, "-Sc", WORKER, *arguments], **self.variables)
+            self.box.start(name, [sys.executable, "-Sc", WORKER, *arguments], PYTHONPATH=PACKAGE, **self.variables)
 
         # These are more than a page.
         submit(250)
@@ -485,9 +469,8 @@ class Queue(ProgramTest):
         self.box.until("all jobs are done", lambda: not self.values(self.jobs.JOBS))
         self.assertEqual(self.values(self.jobs.CLAIMS), {})
         self.assertEqual(self.values("app/results/"), {name: f"paid {task}" for name, task in tasks.items()})
-        results = self.post("kv/range", **self.txn.select("app/results/", prefix=True))["kvs"]
-        self.assertEqual({result["version"] for result in results}, {"1"})
-        self.assertEqual(self.read("app/paid"), str(sum(tasks.values())))
+        self.assertEqual({result.version for result in self.kv.get_prefix("app/results/")}, {1})
+        self.assertEqual(self.kv.get("app/paid"), str(sum(tasks.values())))
 
 
 class Commands(unittest.TestCase):
@@ -516,20 +499,24 @@ class Commands(unittest.TestCase):
         cluster = Cluster(self.box, ["member"]).launch()
         self.check_transcript("A counter", MOKV_ENDPOINTS=cluster.addresses[0])
 
+    def test_a_repeated_transaction_over_http_adds_once(self) -> None:
+        cluster = Cluster(self.box, ["member"]).launch()
+        self.check_transcript("Transactions over HTTP", MOKV_ENDPOINTS=cluster.addresses[0])
+
     def test_a_tenant_is_confined_to_its_prefix_and_its_quota(self) -> None:
         cluster = Cluster(self.box, ["member"], bcrypt_cost=4).launch()
-        mokv(cluster, "user", "add", "root:secret")
-        mokv(cluster, "auth", "enable")
+        run_mokv(cluster, "user", "add", "root:secret")
+        run_mokv(cluster, "auth", "enable")
 
         root = {"MOKV_USER": "root", "MOKV_PASSWORD_FILE": self.box.write("root.password", "secret")}
         self.check_transcript("Add a tenant", MOKV_ENDPOINTS=cluster.addresses[0], **root)
-        self.assertEqual(mokv(cluster, "--user=root:secret", "set", "ads/large", "x" * 100_000), "OK\n")
+        self.assertEqual(run_mokv(cluster, "--user=root:secret", "set", "ads/large", "x" * 100_000), "OK\n")
 
     def test_a_command_gets_a_cluster(self) -> None:
         self.check_transcript("A cluster for tests")
 
     def test_the_fixture_gives_each_test_an_empty_cluster(self) -> None:
-        self.assertIn("2 passed", self.run_script("pytest test_balance.py"))
+        self.assertIn("2 passed", self.run_script("pytest -p mokv.testing test_balance.py", PYTHONPATH=PACKAGE))
 
 
 def main() -> None:

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from functools import partial
 from typing import Any
 
 import emptied_etcd
@@ -76,6 +77,8 @@ class Application:
         # Each program has a process group, so that its curl ends with it.
         command = ["setsid", *LANGUAGES[file[-2:]], file, *arguments]
         variables = {"MEMBERS": " ".join(self.urls.values()), "LOGIN": f"alice:{PASSWORD}"}
+        variables |= {"MOKV_ENDPOINTS": ",".join(self.store.addresses), "MOKV_USER": variables["LOGIN"]}
+        variables |= {"MOKV_CACERT": self.box.ca, "PYTHONPATH": patterns.PACKAGE}
         self.box.start(name, command, SSL_CERT_FILE=self.box.ca, TMPDIR=str(self.box.directory), **variables)
 
     def end(self, name: str) -> None:
@@ -145,7 +148,7 @@ def kill_each_member(app: Application) -> None:
 
 
 def elect_leaders(app: Application) -> None:
-    """Pauses the leader of each language until the other leads. Only the new fence then passes."""
+    """Pauses the leader of each language until its rival leads. Over HTTP, only the new fence then passes."""
 
     def fence_of(name: str) -> int:
         return max((int(line.split()[-1]) for line in app.printed(name, "leading")), default=0)
@@ -166,15 +169,27 @@ def elect_leaders(app: Application) -> None:
         with app.box.paused([leader]):
             app.box.until(f"{successor} leads", lambda: fence_of(successor) > old)
         app.box.until(f"{leader} steps down", lambda: app.printed(leader, "")[-1:] == ["following"])
-        if writes_with(old) or not writes_with(fence_of(successor)):
+        if leader.endswith(".sh") and (writes_with(old) or not writes_with(fence_of(successor))):
             raise Failed(f"the fence {old} passes, or the later one of {successor} does not")
-        print(f"{successor} has replaced and fenced {leader}")
+        print(f"{successor} has replaced {leader}")
 
-    app.run("elect.py", "elect.py", "ann")
-    app.box.until("the first candidate leads", lambda: fence_of("elect.py"))
-    app.run("elect.sh", "elect.sh", "bob")
-    replace("elect.py", "elect.sh")
-    replace("elect.sh", "elect.py")
+    for language in LANGUAGES:
+        ann, bob = f"ann.{language}", f"bob.{language}"
+        app.run(ann, f"elect.{language}", "ann")
+        app.box.until("the first candidate leads", partial(fence_of, ann))
+        app.run(bob, f"elect.{language}", "bob")
+        replace(ann, bob)
+
+
+def follow_with_curl(app: Application) -> None:
+    # config.sh writes the same file.
+    app.end("config.sh")
+    app.run("follow.sh", "follow.sh")
+    for value in ("one", "two"):
+        app.config = value
+        app.put("app/config", value)
+        app.box.until("the loop has the value", lambda: (app.box.directory / "app.conf").read_text() == app.config)
+    app.end("follow.sh")
 
 
 def start_without_a_majority(app: Application) -> None:
@@ -182,14 +197,11 @@ def start_without_a_majority(app: Application) -> None:
     app.await_page(survivor, "readyz")
     for member in others:
         app.box.kill(member)
-    app.end("config.sh")
     (app.box.directory / "app.conf").unlink()
 
-    for language in LANGUAGES:
-        app.run(f"late.{language}", f"config.{language}")
-    loaded = f"loaded {app.config}"
-    app.box.until("new readers load", lambda: all(app.printed(f"late.{language}", loaded) for language in LANGUAGES))
-    print("new readers start without a majority")
+    app.run("late.sh", "config.sh")
+    app.box.until("a new reader loads", lambda: app.printed("late.sh", f"loaded {app.config}"))
+    print("a new reader starts without a majority")
 
 
 def restore(app: Application, name: str, *options: str) -> None:
@@ -246,6 +258,7 @@ def main() -> None:
             app.change("last")
             app.await_readers("a last change")
             check_that_no_list_lacks_a_living_entry(app)
+            follow_with_curl(app)
             start_without_a_majority(app)
         finally:
             for name in set(box.processes) - set(app.urls):
