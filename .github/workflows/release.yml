@@ -55,7 +55,12 @@ jobs:
         with:
           rust-toolchain: 1.100.1
           manylinux: "2_28"
-          args: --locked --sdist --manifest-path client/python/Cargo.toml --out target/wheels
+          args: --locked --manifest-path client/python/Cargo.toml --out target/wheels
+      - uses: PyO3/maturin-action@v1
+        with:
+          rust-toolchain: 1.100.1
+          command: sdist
+          args: --manifest-path client/python/Cargo.toml --out target/wheels
       - uses: mamba-org/setup-micromamba@v3
         with:
           environment-name: tools

@@ -85,5 +85,5 @@ class Servers(Cluster):
         """Runs such a program to its end, and returns its output. It must succeed without any message."""
         with self.python(code) as process:
             printed, errors = process.communicate(timeout=LIMIT_S)
-        assert (process.returncode, errors) == (0, "")
+        assert (process.returncode, errors) == (0, ""), errors
         return printed

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import mokv
 import pytest
-from support import README_BLOCKS, README_OUTPUT, README_TEST
+from support import LIMIT_S, README_BLOCKS, README_OUTPUT, README_TEST
 
 
 def nested(depth):
@@ -94,7 +94,9 @@ def test_everything_public_has_a_docstring():
 
 
 def test_each_python_block_of_the_readme_runs(server):
-    printed = server.output("\n".join(block for block in README_BLOCKS if block != README_TEST))
+    # The first block closes its client.
+    reconnect = f"kv = mokv.Client(decode=True, timeout={LIMIT_S})\n"
+    printed = server.output(reconnect.join(block for block in README_BLOCKS if block != README_TEST))
     assert printed.startswith(README_OUTPUT)
 
 

@@ -129,7 +129,7 @@ class FirstPrograms(unittest.TestCase):
         for frozen, other in itertools.pairwise([*self.cluster.members, self.cluster.members[0]]):
             value = f"without {frozen}"
             with self.box.paused([frozen]):
-                self.box.until(f"the program watches {value}", partial(is_watched, other))
+                self.box.until(f"the program watches {value}", partial(is_watched, other), LIMIT_S)
             self.cluster.wait_until_ready()
 
 
