@@ -47,7 +47,7 @@ def resolve(endpoints: str | Iterable[str] | None, options: Options) -> Settings
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
 
     values = {name: os.environ.get(variable) or None for name, variable in VARIABLES.items() if name != "endpoints"}
-    has_password_argument = "password" in given or "password_file" in given
+    has_password_argument = "password" in given or "password_file" in given or ":" in given.get("user", "")
     if has_password_argument:
         values |= {"password": None, "password_file": None}
     values |= given
