@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
-use crate::reply::{CallFailure, CallResult, OutputType};
+use crate::reply::{CallFailure, OutputType, ReplyResult};
 use crate::runtime::{ProcessLocal, ProcessRuntime, lock};
 
 /// The interval at which a blocking call runs Python's signal handlers.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
 
-type BoxedCall = Pin<Box<dyn Future<Output = CallResult> + Send>>;
+type BoxedCall = Pin<Box<dyn Future<Output = ReplyResult> + Send>>;
 
 thread_local! {
     static WAKER: Waker = Arc::new(ThreadWaker(thread::current())).into();
@@ -34,9 +34,9 @@ impl Wake for ThreadWaker {
 pub(crate) struct CallFuture(BoxedCall);
 
 impl Future for CallFuture {
-    type Output = CallResult;
+    type Output = ReplyResult;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CallResult> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<ReplyResult> {
         catch_unwind(AssertUnwindSafe(|| self.0.as_mut().poll(context)))
             .unwrap_or_else(|_| Poll::Ready(Err(CallFailure::panicked())))
     }
@@ -53,7 +53,7 @@ impl PyCall {
     pub(crate) fn new(
         runtime: &'static ProcessRuntime,
         output: OutputType,
-        future: impl Future<Output = CallResult> + Send + 'static,
+        future: impl Future<Output = ReplyResult> + Send + 'static,
     ) -> PyCall {
         let future = ProcessLocal::new(runtime, CallFuture(Box::pin(future)));
         PyCall { future: Some(future).into(), output }
@@ -86,7 +86,7 @@ pub(crate) fn run<'py>(py: Python<'py>, call: &PyCall) -> PyResult<Bound<'py, Py
 fn poll_until_signal_check(
     runtime: &ProcessRuntime,
     future: &mut CallFuture,
-) -> Option<CallResult> {
+) -> Option<ReplyResult> {
     let _context = runtime.tokio.enter();
     let deadline = Instant::now() + SIGNAL_INTERVAL;
     WAKER.with(|waker| {

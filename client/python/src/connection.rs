@@ -15,7 +15,7 @@ use crate::arguments::{self, PyArgument, integer, optional, positive_duration, u
 use crate::cache::PyCache;
 use crate::call::PyCall;
 use crate::holder::{HoldRequest, PyHolder};
-use crate::reply::{CallFailure, CallReply, CallResult, OutputType};
+use crate::reply::{CallFailure, CallReply, OutputType, ReplyResult};
 use crate::runtime::{ProcessLocal, lock};
 use crate::session::{PySession, PySettings, SessionFactory};
 use crate::stream::{PyStream, StreamSource};
@@ -49,7 +49,7 @@ impl PyConnection {
         Ok(session)
     }
 
-    fn call<F: Future<Output = CallResult> + Send + 'static>(
+    fn call<F: Future<Output = ReplyResult> + Send + 'static>(
         &self,
         py: Python<'_>,
         request: impl FnOnce(Arc<PySession>) -> F,
@@ -350,7 +350,7 @@ fn add_options(
 
 /// Reads a counter for a repeated add whose own sum has been compacted. The add was applied, so a
 /// failure must not claim that nothing was done.
-async fn present_sum(client: &Client, key: Bytes) -> CallResult {
+async fn present_sum(client: &Client, key: Bytes) -> ReplyResult {
     let mut response = client.range(RangeRequest::new(key)).await.map_err(|error| {
         let message = format!("the add was applied, but its sum could not be read: {error}");
         CallFailure::new("OutcomeUnknownError", message)

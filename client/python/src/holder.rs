@@ -17,7 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::arguments::{self, PyArgument};
 use crate::call::PyCall;
-use crate::reply::{CallFailure, CallReply, CallResult, OutputType};
+use crate::reply::{CallFailure, CallReply, OutputType, ReplyResult};
 use crate::runtime::ProcessLocal;
 use crate::session::PySession;
 
@@ -103,7 +103,7 @@ impl HeldResource {
 #[derive(Default)]
 struct HolderState {
     /// The description of the resource, `None` after a timeout, or an error.
-    acquisition: Option<CallResult>,
+    acquisition: Option<ReplyResult>,
     /// Set from the acquisition until the loss or the release.
     held: Option<Arc<HeldResource>>,
 }
@@ -162,7 +162,7 @@ impl HolderTask {
     }
 
     /// Publishes the result of the acquisition, unless there is one.
-    fn report(&self, result: CallResult) {
+    fn report(&self, result: ReplyResult) {
         self.state.send_modify(|state| _ = state.acquisition.get_or_insert(result));
     }
 }
@@ -205,7 +205,7 @@ impl PyHolder {
         PyHolder(ProcessLocal::new(runtime, handle))
     }
 
-    fn call(&self, future: impl Future<Output = CallResult> + Send + 'static) -> PyCall {
+    fn call(&self, future: impl Future<Output = ReplyResult> + Send + 'static) -> PyCall {
         PyCall::new(self.0.runtime, OutputType::Str, future)
     }
 }

@@ -23,13 +23,13 @@ use slab::Slab;
 use tokio::task::yield_now;
 
 use crate::call::{CallFuture, PyCall};
-use crate::reply::{CallFailure, CallResult, OutputType};
+use crate::reply::{CallFailure, OutputType, ReplyResult};
 use crate::runtime::{ProcessLocal, ProcessRuntime, lock};
 
 /// The part of a queue that both threads use.
 struct CompletedCalls {
     /// The id and the result of each call. A cancelled call has no result.
-    results: Mutex<Vec<(usize, Option<CallResult>)>>,
+    results: Mutex<Vec<(usize, Option<ReplyResult>)>>,
     reader: UnixStream,
     writer: UnixStream,
 }
@@ -145,7 +145,7 @@ impl PyCallQueue {
 }
 
 impl AwaitedCall {
-    fn resolve(self, py: Python<'_>, result: CallResult) -> PyResult<()> {
+    fn resolve(self, py: Python<'_>, result: ReplyResult) -> PyResult<()> {
         let value = result.map_err(PyErr::from).and_then(|it| it.into_python(py, self.output));
         let resolved = match value {
             Ok(value) => self.waiter.call_method1(py, intern!(py, "set_result"), (value,)),

@@ -10,7 +10,7 @@ use pyo3::{IntoPyObjectExt, intern};
 use crate::cache::PyCache;
 use crate::stream::PyStream;
 
-pub(crate) type CallResult = Result<CallReply, CallFailure>;
+pub(crate) type ReplyResult = Result<CallReply, CallFailure>;
 
 /// The type in which a client returns keys and values.
 #[derive(Clone, Copy)]

@@ -28,7 +28,7 @@ pub(crate) enum StreamSource {
     Leaders(Box<Observer>),
 }
 
-enum StreamStep {
+enum SourceStep {
     /// A list of results, and its size in memory.
     Batch(CallReply, usize),
     /// No member serves the watch at present. It continues.
@@ -37,32 +37,32 @@ enum StreamStep {
 }
 
 impl StreamSource {
-    async fn next(&mut self) -> StreamStep {
+    async fn next(&mut self) -> SourceStep {
         match self {
             StreamSource::Watch(watch) => match watch.next_part().await {
                 Ok(events) => {
                     let pairs = events.iter().flat_map(|it| it.kv.iter().chain(&it.prev_kv));
                     let bytes = size_of_pairs(pairs) + events.len() * size_of::<Event>();
-                    StreamStep::Batch(CallReply::Events(events), bytes)
+                    SourceStep::Batch(CallReply::Events(events), bytes)
                 }
-                Err(WatchError::Interrupted(error)) => StreamStep::Interruption(error.into()),
-                Err(WatchError::Refused(error)) => StreamStep::End(Err(error.into())),
-                Err(error) => StreamStep::End(Err(CallFailure::new("CompactedError", error))),
+                Err(WatchError::Interrupted(error)) => SourceStep::Interruption(error.into()),
+                Err(WatchError::Refused(error)) => SourceStep::End(Err(error.into())),
+                Err(error) => SourceStep::End(Err(CallFailure::new("CompactedError", error))),
             },
             StreamSource::Pages(pages) => match pages.next().await {
                 Ok(Some(pairs)) => {
                     let bytes = size_of_pairs(pairs.iter());
-                    StreamStep::Batch(CallReply::Entries(pairs), bytes)
+                    SourceStep::Batch(CallReply::Entries(pairs), bytes)
                 }
-                end => StreamStep::End(end.map(drop).map_err(CallFailure::from)),
+                end => SourceStep::End(end.map(drop).map_err(CallFailure::from)),
             },
             StreamSource::Leaders(observer) => match observer.next().await {
                 // Only the latest leader matters, so one result fills the buffer.
                 Ok(leader) => {
                     let batch = CallReply::List(vec![CallReply::entry(leader)]);
-                    StreamStep::Batch(batch, MAX_BUFFER_BYTES)
+                    SourceStep::Batch(batch, MAX_BUFFER_BYTES)
                 }
-                Err(error) => StreamStep::End(Err(error.into())),
+                Err(error) => SourceStep::End(Err(error.into())),
             },
         }
     }
@@ -89,14 +89,14 @@ async fn read_ahead(
     loop {
         let _ = changes.wait_for(|buffer| buffer.bytes < MAX_BUFFER_BYTES).await;
         match source.next().await {
-            StreamStep::Batch(batch, bytes) => buffer.send_modify(|buffer| {
+            SourceStep::Batch(batch, bytes) => buffer.send_modify(|buffer| {
                 buffer.batches.push(batch);
                 buffer.bytes += bytes;
             }),
-            StreamStep::Interruption(failure) => {
+            SourceStep::Interruption(failure) => {
                 buffer.send_modify(|buffer| buffer.interruption = Some(failure));
             }
-            StreamStep::End(end) => return end,
+            SourceStep::End(end) => return end,
         }
     }
 }

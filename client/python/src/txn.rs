@@ -47,7 +47,7 @@ impl PyComparison {
     }
 }
 
-/// Builds a comparison. The protocol has only strict ones, so `<=` and `>=` move the integer by one.
+/// Builds a comparison. The protocol lacks `<=` and `>=`, so those move the integer by one.
 fn compare<T>(operand: Operand<T>, operator: &str, other: T) -> Option<Compare> {
     let (mut compare, shift) = match operator {
         "==" => (operand.equals(other), 0),

@@ -41,7 +41,8 @@ def server():
 
 
 def test_the_variables_of_the_commands_configure_the_client(server, monkeypatch):
-    for name, value in (server.tls | {"endpoints": server.addresses[0], "user": "ann:pass:word", "password": ""}).items():
+    settings = server.tls | {"endpoints": server.addresses[0], "user": "ann:pass:word", "password": ""}
+    for name, value in settings.items():
         monkeypatch.setenv(f"MOKV_{name.upper()}", value)
     assert mokv.Client(timeout=LIMIT_S).set("app/k", "")
 
