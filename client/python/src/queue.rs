@@ -26,6 +26,9 @@ use crate::call::{CallFuture, PyCall};
 use crate::reply::{CallFailure, OutputType, ReplyResult};
 use crate::runtime::{ProcessLocal, ProcessRuntime, lock};
 
+/// The id and the future of a call that waits for the next flush.
+type UnstartedCall = (usize, Abortable<CallFuture>);
+
 /// The part of a queue that both threads use.
 struct CompletedCalls {
     /// The id and the result of each call. A cancelled call has no result.
@@ -63,7 +66,7 @@ struct AwaitedCall {
 #[pyclass(name = "CallQueue", module = "mokv._native", frozen)]
 pub(crate) struct PyCallQueue {
     completed: ProcessLocal<Arc<CompletedCalls>>,
-    unstarted: ProcessLocal<Mutex<Vec<(usize, Abortable<CallFuture>)>>>,
+    unstarted: ProcessLocal<Mutex<Vec<UnstartedCall>>>,
     awaited: Mutex<Slab<AwaitedCall>>,
 }
 
