@@ -70,7 +70,8 @@ async def open_aetcd(addresses: list[str]) -> AsyncLibrary:
         return list(await kv.get_prefix(PREFIX))
 
     async def watch(key: bytes) -> AsyncIterator[Any]:
-        return aiter(await kv.watch(key))
+        events: AsyncIterator[Any] = aiter(await kv.watch(key))
+        return events
 
     def fill() -> Awaitable[Any]:
         return asyncio.gather(*(kv.put(key, SMALL_VALUE) for key in KEYS))
