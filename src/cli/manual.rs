@@ -199,6 +199,7 @@ fn pages() -> impl Iterator<Item = PathBuf> {
         "docs/reference",
         "client",
         "client/go",
+        "client/python",
         "deploy/docker",
         "deploy/mokv",
         "proto",
