@@ -62,13 +62,18 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let program = build(&bench.data)?;
 
     for variant in bench.round_order(variants) {
-        if variant == NATS || variant == NATS_SYNCED {
-            let (members, servers) = start_nats(&bench.data.join("nats"), variant == NATS_SYNCED)?;
-            measure_rows(bench, &program, variant, &rows, &members, &servers)?;
-        } else {
-            let cluster =
-                bench.start(if variant == ETCD { ETCD } else { MOKV }, &[], TlsMode::Off)?;
-            measure_rows(bench, &program, variant, &rows, &cluster.members, &cluster.servers)?;
+        // The large values get new servers. A faster variant has written more small values by
+        // then, so its servers would be closer to a snapshot.
+        for rows in rows.chunk_by(|a, b| a.value_bytes == b.value_bytes) {
+            if variant == NATS || variant == NATS_SYNCED {
+                let (members, servers) =
+                    start_nats(&bench.data.join("nats"), variant == NATS_SYNCED)?;
+                measure_rows(bench, &program, variant, rows, &members, &servers)?;
+            } else {
+                let cluster =
+                    bench.start(if variant == ETCD { ETCD } else { MOKV }, &[], TlsMode::Off)?;
+                measure_rows(bench, &program, variant, rows, &cluster.members, &cluster.servers)?;
+            }
         }
     }
 
