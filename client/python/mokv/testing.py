@@ -33,3 +33,5 @@ def mokv_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
             pytest.fail("mokv dev did not start; see the captured stderr", pytrace=False)
         monkeypatch.setenv(VARIABLES["endpoints"], endpoints)
         yield endpoints
+        # Closing the input is not enough, because a child that the test has forked keeps it open.
+        dev.terminate()

@@ -111,3 +111,15 @@ def test_the_fixture_gives_each_test_an_empty_cluster(pytester, monkeypatch):
     monkeypatch.setenv("MOKV_CACERT", "production.crt")
     pytester.makepyfile(test_first=README_TEST, test_second=README_TEST)
     pytester.runpytest("-p", "mokv.testing", "-p", "no:cacheprovider").assert_outcomes(passed=2)
+
+
+def test_the_fixture_ends_although_a_forked_child_is_left(pytester, monkeypatch):
+    monkeypatch.setenv("MOKV_BINARY", os.environ["MOKV"])
+    pytester.makepyfile(f"""
+        import multiprocessing, time
+
+        def test_fork(mokv_cluster):
+            multiprocessing.get_context("fork").Process(target=time.sleep, args=[{2 * LIMIT_S}], daemon=True).start()
+    """)
+    result = pytester.runpytest_subprocess("-p", "mokv.testing", "-p", "no:cacheprovider", timeout=LIMIT_S)
+    result.assert_outcomes(passed=1)
