@@ -21,7 +21,11 @@ SESSION_SECONDS = 1800
 REQUESTS_PER_MINUTE = 100
 
 log = logging.getLogger(__name__)
-kv = mokv.AsyncClient(decode=True)
+
+
+def client_of(request: Request) -> mokv.AsyncClient[str]:
+    kv: mokv.AsyncClient[str] = request.state.kv
+    return kv
 
 
 def session_key(token: str) -> str:
@@ -37,16 +41,17 @@ def token_of(request: Request) -> str:
 async def log_in(request: Request) -> Response:
     """Starts a session for the name in the path. A real service would check a password first."""
     token = secrets.token_urlsafe()
-    await kv.set(session_key(token), request.path_params["user"], ttl=SESSION_SECONDS)
+    await client_of(request).set(session_key(token), request.path_params["user"], ttl=SESSION_SECONDS)
     return PlainTextResponse(token)
 
 
 async def log_out(request: Request) -> Response:
-    await kv.delete(session_key(token_of(request)))
+    await client_of(request).delete(session_key(token_of(request)))
     return Response(status_code=204)
 
 
 async def greet(request: Request) -> Response:
+    kv = client_of(request)
     user = await kv.get(session_key(token_of(request)), renew=True)
     if user is None:
         return PlainTextResponse("log in first", 401)
@@ -57,7 +62,7 @@ async def greet(request: Request) -> Response:
     return PlainTextResponse(f"{greeting}, {user}")
 
 
-async def report_sessions() -> None:
+async def report_sessions(kv: mokv.AsyncClient[str]) -> None:
     """Writes the number of sessions once a second, in the one instance that holds the lock."""
     while True:
         try:
@@ -78,9 +83,9 @@ async def unavailable(_request: Request, error: Exception) -> Response:
 
 @asynccontextmanager
 async def lifespan(_app: Starlette) -> AsyncIterator[dict[str, object]]:
-    async with kv, kv.cache("app/flags/") as flags, asyncio.TaskGroup() as tasks:
-        reporter = tasks.create_task(report_sessions())
-        yield {"flags": flags}
+    async with mokv.AsyncClient(decode=True) as kv, kv.cache("app/flags/") as flags, asyncio.TaskGroup() as tasks:
+        reporter = tasks.create_task(report_sessions(kv))
+        yield {"kv": kv, "flags": flags}
         reporter.cancel()
 
 

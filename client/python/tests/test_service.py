@@ -67,3 +67,20 @@ def test_the_service_outlasts_a_killed_leader():
             assert report.revision > revision and " sessions at " in report.value
             box.terminate(name)
         assert kv.count("app/reporter/") == 0
+
+
+def test_the_service_starts_twice_in_one_process_as_under_a_test_client(server):
+    printed = server.output(f"""
+        import asyncio, sys
+        sys.dont_write_bytecode = True
+        sys.path.append("{ROOT}/examples/python")
+        import service
+
+        async def start():
+            async with service.lifespan(service.app) as state:
+                print(await state["kv"].add("starts"))
+
+        asyncio.run(start())
+        asyncio.run(start())
+    """)
+    assert printed == "1\n2\n"
