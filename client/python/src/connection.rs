@@ -6,7 +6,6 @@ use bytes::Bytes;
 use mokv_client::{
     AddOptions, AddOutcome, Client, Error, Keys, RangeRequest, WatchCreateRequest, parse_number,
 };
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString};
 use tokio::time::timeout;
@@ -301,12 +300,10 @@ impl PyConnection {
         let py = name.py();
         let (name, value) = (arguments::lock_name(name)?, arguments::value(value)?);
         let (ttl, timeout) = (positive_duration("ttl", ttl)?, arguments::timeout(timeout)?);
-        let request = match (timeout.is_zero(), value.is_empty()) {
-            (false, _) => HoldRequest::Lock { name, value, timeout },
-            (true, true) => HoldRequest::FreeLock { name },
-            (true, false) => {
-                return Err(PyValueError::new_err("timeout must not be zero in an election"));
-            }
+        let request = if timeout.is_zero() && value.is_empty() {
+            HoldRequest::FreeLock { name }
+        } else {
+            HoldRequest::Lock { name, value, timeout }
         };
         Ok(PyHolder::spawn(self.session(py)?, request, ttl))
     }

@@ -142,13 +142,13 @@ impl HolderTask {
 
     /// Waits for the lock, and then for its loss. Returns only if it was not acquired.
     async fn hold(&self, request: &HoldRequest, resource: &Arc<HeldResource>) {
-        if let (HoldRequest::Lock { timeout: limit, .. }, HeldResource::Lock(candidate)) =
+        if let (HoldRequest::Lock { name, timeout, .. }, HeldResource::Lock(candidate)) =
             (request, &**resource)
         {
-            match timeout(*limit, candidate.elected()).await {
-                Ok(Ok(_revision)) => {}
-                Ok(Err(error)) => return self.report(Err(acquisition_failure(error))),
-                Err(_elapsed) => return self.report(Ok(CallReply::None)),
+            match self.wait_until_elected(name, candidate, *timeout).await {
+                Ok(true) => {}
+                Ok(false) => return self.report(Ok(CallReply::None)),
+                Err(error) => return self.report(Err(acquisition_failure(error))),
             }
         }
 
@@ -159,6 +159,28 @@ impl HolderTask {
 
         // A holder that is still working keeps others out for as long as the renewals succeed.
         pending().await
+    }
+
+    /// Waits for the lock. Returns false if another candidate still holds it after `limit`.
+    async fn wait_until_elected(
+        &self,
+        name: &str,
+        candidate: &Candidate,
+        limit: Duration,
+    ) -> Result<bool, Error> {
+        if let Ok(result) = timeout(limit, candidate.elected()).await {
+            return result.map(|_revision| true);
+        }
+
+        // The limit may be shorter than a round trip, and must not make a free lock look taken.
+        let holder = self.session.client.observe(name).next().await?;
+        if holder.is_none_or(|holder| holder.key != candidate.key()) {
+            return Ok(false);
+        }
+
+        // This also waits for a renewal if the lease is about to expire.
+        let result = timeout(self.session.timeout, candidate.elected()).await;
+        result.map_or(Ok(false), |result| result.map(|_revision| true))
     }
 
     /// Publishes the result of the acquisition, unless there is one.

@@ -8,6 +8,7 @@ use std::mem;
 use std::sync::Arc;
 
 use mokv_client::{Event, KeyValue, Observer, Pages, Watch, WatchError};
+use pyo3::intern;
 use pyo3::prelude::*;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -142,8 +143,12 @@ impl PyStream {
         }))
     }
 
-    /// Returns the buffered batches. After the last one, returns `None` or raises the final error.
-    fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+    /// Moves the buffered results to the deque `items`. After the last one, returns false or raises
+    /// the final error.
+    ///
+    /// It does not return the results, because Python runs signal handlers directly after a call,
+    /// and an exception from one would discard them.
+    fn take(&self, items: PyArgument) -> PyResult<bool> {
         let (mut batches, mut end) = (Vec::new(), None);
         self.buffer()?.send_if_modified(|buffer| {
             batches = mem::take(&mut buffer.batches);
@@ -152,11 +157,18 @@ impl PyStream {
             mem::take(&mut buffer.bytes) >= MAX_BUFFER_BYTES
         });
 
-        let reply = match end {
-            Some(end) if batches.is_empty() => end.map(|()| CallReply::None)?,
-            _ => CallReply::List(batches),
-        };
-        reply.into_python(py, self.output)
+        if let Some(end) = end
+            && batches.is_empty()
+        {
+            end?;
+            return Ok(false);
+        }
+
+        let py = items.py();
+        for batch in batches {
+            items.call_method1(intern!(py, "extend"), (batch.into_python(py, self.output)?,))?;
+        }
+        Ok(true)
     }
 
     /// Returns the error of an outage once, if there was one.

@@ -71,6 +71,19 @@ def test_one_client_serves_successive_and_concurrent_loops(client):
         assert sorted(pool.map(add, range(40))) == list(range(52, 92))
 
 
+def test_a_loop_stays_usable_after_an_interrupted_call(client, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    async def main():
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(asyncio.get_running_loop(), "call_soon", interrupt)
+            await client.get("k")
+        assert await client.get("k") is None
+
+    run(main())
+
+
 def test_a_cancelled_waiter_leaves_the_queue(client, kv):
     async def main():
         waiter = asyncio.create_task(client.lock("job", ttl=10 * LIMIT_S).acquire())

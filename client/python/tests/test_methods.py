@@ -101,9 +101,11 @@ def test_a_cache_follows_its_prefix(kv):
     kv.set("flags/a", "on")
     with kv.cache("flags/") as flags:
         assert (dict(flags), flags.error, flags.wait_for_change(timeout=0.01)) == ({"flags/a": "on"}, None, False)
+        before = flags.copy()
         assert flags.wait_for(kv.txn(then=[Delete("flags/a"), Put("flags/b", "")]).revision, LIMIT_S)
         assert (flags.wait_for_change(LIMIT_S), flags.wait_for_change(0)) == (True, False)
         assert (flags.get("flags/a"), flags["flags/b"], len(flags), list(flags.values())) == (None, "", 1, [""])
+    assert before == {"flags/a": "on"}
     with pytest.raises(mokv.ClosedError):
         flags.get("flags/b")
 
@@ -134,6 +136,16 @@ def test_a_lock_excludes_others(kv):
     with kv.lock("job", timeout=LIMIT_S) as second:
         assert (second.revision > first.revision, second.lost, bool(kv.txn([first.fence]))) == (True, False, False)
     assert kv.count("job/") == 0
+
+
+def test_a_short_timeout_wins_a_free_lock_and_leaves_the_queue_of_a_taken_one(kv):
+    for _ in range(20):
+        with kv.lock("job", timeout=1e-6):
+            assert not kv.lock("job").acquire(timeout=1e-6)
+            assert kv.count("job/") == 1
+
+    with kv.campaign("chief", "ann", timeout=0):
+        assert not kv.campaign("chief", "bob").acquire(timeout=0)
 
 
 def test_a_lock_says_when_it_is_lost(kv):

@@ -104,6 +104,31 @@ def test_ctrl_c_interrupts_a_waiter_and_withdraws_it(kv, server, client):
         until("the program has left the queue", lambda: kv.count("job/") == 1, LIMIT_S)
 
 
+def test_an_interrupted_wait_for_a_watch_loses_no_event(kv, server):
+    printed = server.output("""
+        import sys
+
+        def interrupt(frame, event, function):
+            # A signal handler runs at this point if its signal arrives while the events are converted.
+            if event == "c_return" and function.__name__ == "take":
+                raise KeyboardInterrupt
+
+        events = kv.watch("k")
+        kv.set("k", "first")
+        for _ in range(100):
+            kv.get("k")
+            try:
+                sys.setprofile(interrupt)
+                events.wait(0)
+            except KeyboardInterrupt:
+                pass
+            sys.setprofile(None)
+        kv.set("k", "second")
+        print(next(events).value)
+    """)
+    assert printed == "first\n"
+
+
 def test_the_interpreter_exits_with_everything_open_and_its_member_frozen(kv, server):
     program = """
         import asyncio, threading

@@ -21,13 +21,16 @@ async def run[T](call: Call[T]) -> T:
     loop = get_running_loop()
     queue = _queues.get(loop) or _create_queue(loop)
     waiter: Future[T] = loop.create_future()
-    is_first, call_id = queue.submit(call, waiter)
+    call_id = 0
     try:
+        is_first, call_id = queue.submit(call, waiter)
         if is_first:
             loop.call_soon(queue.flush)
         return await waiter
     except BaseException:
         queue.cancel(call_id, waiter)
+        # A signal handler may have raised before the flush was scheduled, and no later call would schedule it.
+        queue.flush()
         raise
 
 

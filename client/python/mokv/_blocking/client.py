@@ -275,7 +275,7 @@ class Client[T = bytes]:
         """Returns a lock that is not acquired yet. It is compatible with `mokv lock` and with etcd's clients.
 
         Args:
-            name: The name of the lock. It uses the keys below `name/`.
+            name: The name of the lock. Any other key below `name/` counts as a holder, and blocks the lock.
             ttl: The time after which the lock of a dead holder expires. A live holder renews it in the background.
             timeout: The longest wait for the lock. By default there is no limit.
         """

@@ -52,9 +52,7 @@ class Stream[T](abc.Iterator[T]):
 
     def _fill(self, timeout: Duration | None) -> bool:
         deadline = time.monotonic() + _native.timeout_seconds(timeout)
-        while (batches := self._stream.take()) is not None:
-            for batch in batches:
-                self._items.extend(batch)
+        while self._stream.take(self._items):
             if self._items:
                 return True
 
@@ -81,6 +79,8 @@ class Cache[T](Mapping[T, T]):
 
     The copy follows the cluster in the background, so it may lag slightly. During an outage it keeps its keys, and
     `error` has the cause. In a forked child, the first use blocks until the keys have been read again.
+
+    A key can vanish between two reads, even within `dict(cache)`. Use `copy` or `items` to read several keys.
     """
 
     def __init__(self, connection: _native.Connection[T], prefix: Data, cache: _native.Cache[T]) -> None:
@@ -105,13 +105,17 @@ class Cache[T](Mapping[T, T]):
     def __len__(self) -> int:
         return self._cache.count()
 
+    def copy(self) -> dict[T, T]:
+        """Returns a dictionary with all keys and values at one revision."""
+        return {entry.key: entry.value for entry in self.entries()}
+
     def items(self) -> ItemsView[T, T]:
         """Returns all keys and values at one revision. Later changes do not affect the result."""
-        return {entry.key: entry.value for entry in self.entries()}.items()
+        return self.copy().items()
 
     def values(self) -> ValuesView[T]:
         """Returns all values at one revision. Later changes do not affect the result."""
-        return dict(self.items()).values()
+        return self.copy().values()
 
     def entries(self) -> list[Entry[T]]:
         """Returns all keys with their metadata, at one revision and sorted by key."""
@@ -170,6 +174,9 @@ class _Held:
             acquired = run(holder.acquired())
             if acquired:
                 self._holder, self._is_lost = holder, False
+            elif left := holder.stop():
+                # A child of `multiprocessing` exits without `atexit`, and its key would block the queue for a TTL.
+                run(left)
         except BaseException:
             # This leaves the queue, or releases a lock that was won at the same moment.
             holder.stop()
@@ -242,6 +249,7 @@ class Lock(_Held):
         """Waits in the lock's queue, and returns `True` once it holds the lock.
 
         Returns `False` after `timeout`, which defaults to that of the lock. With 0, it does not wait for other holders.
+        The requests that join and leave the queue are limited by the client's timeout instead.
         """
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError(f"this object of the lock {self.name!r} is in use; create one for each holder")
