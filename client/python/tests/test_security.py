@@ -69,13 +69,15 @@ def test_the_client_logs_in_again_with_a_changed_password_after_its_token_has_ex
         with server.client(user="root", password="secret", **server.tls) as root:
             root.set("timer", "", ttl=3)
             until("the token has expired", lambda: root.get("timer") is None)
-        events = kv.watch("app/k")
-        kv.set("app/k", "2")
+        # An open watch would log in while the user is missing, and the client remembers a rejection for a second.
+        with kv.watch("app/k") as events:
+            kv.set("app/k", "2")
+            assert next(events).value == "2"
 
         server.command("--user=root:secret", "user", "delete", "bob")
         change_password("new")
         kv.set("app/k", "3")
-        assert next(events).value == "2"
+        assert kv.get("app/k") == "3"
 
 
 def test_a_renewed_certificate_is_used_for_the_next_connection(server, tmp_path):
