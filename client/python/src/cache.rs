@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use mokv_client::Cache;
 use pyo3::prelude::*;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::DropGuard;
 
@@ -19,50 +20,62 @@ type CacheSlot = Arc<Mutex<Option<Cache>>>;
 
 #[pyclass(name = "Cache", module = "mokv._native", frozen, generic)]
 pub(crate) struct PyCache {
-    shared: ProcessLocal<(CacheSlot, DropGuard)>,
+    handle: ProcessLocal<CacheHandle>,
     output: OutputType,
 }
 
+struct CacheHandle {
+    slot: CacheSlot,
+    /// Counts the updates of the cache. Its revision cannot tell them apart, because a restored
+    /// cluster may have other keys at the same revision.
+    change_count: watch::Receiver<i64>,
+    stop: DropGuard,
+}
+
 impl PyCache {
-    pub(crate) fn new(session: &PySession, cache: Cache) -> PyCache {
-        let slot = Arc::new(Mutex::new(Some(cache)));
+    pub(crate) fn new(session: &PySession, mut cache: Cache) -> PyCache {
+        let slot = Arc::new(Mutex::new(Some(cache.clone())));
+        let (counter, change_count) = watch::channel(0);
         let stop = session.closed.child_token();
-        let shared = (Arc::clone(&slot), stop.clone().drop_guard());
+        let handle =
+            CacheHandle { slot: Arc::clone(&slot), change_count, stop: stop.clone().drop_guard() };
 
         session.runtime.tokio.spawn(async move {
-            stop.cancelled().await;
+            while stop.run_until_cancelled(cache.changed()).await.is_some() {
+                counter.send_modify(|count| *count += 1);
+            }
             lock(&slot).take();
         });
-        PyCache { shared: ProcessLocal::new(session.runtime, shared), output: session.output }
+        PyCache { handle: ProcessLocal::new(session.runtime, handle), output: session.output }
+    }
+
+    fn open_handle(&self) -> Result<&CacheHandle, CallFailure> {
+        let handle = self.handle.get().ok_or_else(CallFailure::inherited)?;
+        if handle.stop.token().is_cancelled() {
+            return Err(CallFailure::closed("cache"));
+        }
+        Ok(handle)
     }
 
     fn read<T>(&self, read: impl FnOnce(&Cache) -> T) -> Result<T, CallFailure> {
-        let (slot, stop) = self.shared.get().ok_or_else(CallFailure::inherited)?;
-        let slot = lock(slot);
-        let cache = slot.as_ref().filter(|_| !stop.token().is_cancelled());
-        cache.map(read).ok_or_else(|| CallFailure::closed("cache"))
+        let slot = lock(&self.open_handle()?.slot);
+        slot.as_ref().map(read).ok_or_else(|| CallFailure::closed("cache"))
     }
 
-    /// Returns a call that waits until `is_done` holds for the cache's revision. Its result is
-    /// false after a timeout.
-    fn wait_until(
+    /// Returns a call that waits for `done`. Its result is false after a timeout.
+    fn wait_for(
         &self,
+        done: impl Future<Output = ()> + Send + 'static,
         limit: PyArgument,
-        is_done: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> PyResult<PyCall> {
         let limit = arguments::timeout(limit)?;
-        let mut cache = self.read(Cache::clone)?;
-        let (_, stop) = self.shared.get().ok_or_else(CallFailure::inherited)?;
-        let stop = stop.token().clone();
+        let stop = self.open_handle()?.stop.token().clone();
 
-        Ok(PyCall::new(self.shared.runtime, self.output, async move {
-            let done = async {
-                while !is_done(cache.revision()) {
-                    cache.changed().await;
-                }
-            };
-            let result = stop.run_until_cancelled(timeout(limit, done)).await;
-            Ok(CallReply::Bool(result.ok_or_else(|| CallFailure::closed("cache"))?.is_ok()))
+        Ok(PyCall::new(self.handle.runtime, self.output, async move {
+            match stop.run_until_cancelled(timeout(limit, done)).await {
+                Some(result) if !stop.is_cancelled() => Ok(CallReply::Bool(result.is_ok())),
+                _ => Err(CallFailure::closed("cache")),
+            }
         }))
     }
 }
@@ -70,7 +83,7 @@ impl PyCache {
 #[pymethods]
 impl PyCache {
     fn is_inherited(&self) -> bool {
-        self.shared.is_inherited()
+        self.handle.is_inherited()
     }
 
     fn get<'py>(&self, key: PyArgument<'_, 'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
@@ -97,17 +110,23 @@ impl PyCache {
 
     fn reached(&self, revision: PyArgument, timeout: PyArgument) -> PyResult<PyCall> {
         let wanted = unsigned("revision", revision)?;
-        self.wait_until(timeout, move |revision| revision >= wanted)
+        let cache = self.read(Cache::clone)?;
+        self.wait_for(async move { cache.reached(wanted).await }, timeout)
     }
 
-    /// Returns a call that waits for another revision, which is lower after a restore.
-    fn changed(&self, seen: u64, timeout: PyArgument) -> PyResult<PyCall> {
-        self.wait_until(timeout, move |revision| revision != seen)
+    fn change_count(&self) -> PyResult<i64> {
+        Ok(*self.open_handle()?.change_count.borrow())
+    }
+
+    /// Returns a call that waits until `change_count` exceeds `seen`.
+    fn changed(&self, seen: i64, timeout: PyArgument) -> PyResult<PyCall> {
+        let mut counts = self.open_handle()?.change_count.clone();
+        self.wait_for(async move { _ = counts.wait_for(|count| *count > seen).await }, timeout)
     }
 
     fn close(&self) {
-        if let Some((_, stop)) = self.shared.get() {
-            stop.token().cancel();
+        if let Some(handle) = self.handle.get() {
+            handle.stop.token().cancel();
         }
     }
 }

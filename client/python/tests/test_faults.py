@@ -102,6 +102,30 @@ def test_nothing_is_lost_or_repeated_through_a_kill_freezes_and_a_restart(cluste
         assert earlier[0] < later[0] and earlier[1] < later[1]
 
 
+def restore(cluster, *arguments):
+    """Replaces the cluster with one from `mokv snapshot restore`, or with an empty one if there are no arguments."""
+    cluster.stop()
+    for member in cluster.members:
+        shutil.rmtree(cluster.box.directory / member)
+    if arguments:
+        program, *settings = cluster.commands[cluster.members[0]]
+        subprocess.run([program, "snapshot", "restore", *arguments, *settings], cwd=cluster.box.directory, check=True)
+    cluster.launch(limit_s=LIMIT_S)
+
+
+def test_a_cache_reports_a_change_after_a_restore_to_an_equal_revision():
+    with Servers(["member"]) as server, server.client() as kv:
+        revision = kv.set("config", "saved")
+        server.command("snapshot", "save", "backup")
+        restore(server)
+        assert kv.set("config", "lost") == revision
+
+        cache = kv.cache("config")
+        restore(server, "backup", "--bump-revision=0")
+        server.box.until("the cache has the restored value", lambda: cache["config"] == "saved")
+        assert cache.revision == revision and cache.wait_for_change(10)
+
+
 def test_after_a_restore_a_watch_fails_a_cache_reloads_and_a_lock_is_lost(cluster):
     with cluster.client() as kv:
         kv.set("app/config", "saved")
@@ -110,13 +134,7 @@ def test_after_a_restore_a_watch_fails_a_cache_reloads_and_a_lock_is_lost(cluste
         lock.acquire()
         assert cache.wait_for(kv.set("app/config", "lost"), LIMIT_S) and next(events).value == "lost"
 
-        cluster.stop()
-        for member in cluster.members:
-            shutil.rmtree(cluster.box.directory / member)
-        program, *settings = cluster.commands[cluster.members[0]]
-        subprocess.run([program, "snapshot", "restore", "backup", *settings], cwd=cluster.box.directory, check=True)
-        cluster.launch(limit_s=LIMIT_S)
-
+        restore(cluster, "backup")
         assert kv.get("app/config") == "saved"
         with pytest.raises(mokv.CompactedError):
             events.wait(LIMIT_S)

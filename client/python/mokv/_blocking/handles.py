@@ -85,13 +85,15 @@ class Cache[T](Mapping[T, T]):
 
     def __init__(self, connection: _native.Connection[T], prefix: Data, cache: _native.Cache[T]) -> None:
         self._connection, self._prefix, self._own_cache = connection, prefix, cache
-        self._seen_revision = cache.revision()
+        self._seen_changes = cache.change_count()
         self._is_closed = False
 
     @property
     def _cache(self) -> _native.Cache[T]:
         if self._own_cache.is_inherited() and not self._is_closed:
             self._own_cache = _native.run(self._connection.cache(self._prefix))
+            # The new copy counts from 0, and may differ from the parent's.
+            self._seen_changes = -1
         return self._own_cache
 
     def __getitem__(self, key: Any) -> T:
@@ -143,9 +145,9 @@ class Cache[T](Mapping[T, T]):
 
         Returns `False` after `timeout`.
         """
-        if not run(self._cache.changed(self._seen_revision, timeout)):
+        if not run(self._cache.changed(self._seen_changes, timeout)):
             return False
-        self._seen_revision = self.revision
+        self._seen_changes = self._cache.change_count()
         return True
 
     def close(self) -> None:
