@@ -110,6 +110,10 @@ impl PyCallQueue {
             return;
         };
         let calls = mem::take(&mut *lock(unstarted));
+        if calls.is_empty() {
+            return;
+        }
+
         let completed = Arc::clone(completed);
         self.completed.runtime.tokio.spawn(async move {
             for (id, future) in calls {
