@@ -74,7 +74,8 @@ interop-full rotation: export OTHER_HELM = v4.3.3
 interop-full rotation: export SUITES = .|e2e
 interop-full rotation: export E2E_TEST_MINIMAL = false
 rotation: export FUZZ_SECONDS = 60
-release-check rotation: override export PGO = on
+# Profile-guided optimisation takes two more optimised builds, which do not fit into three hours on two cores.
+release-check rotation: export PGO ?= off
 release-check: override export CHAOS_MINUTES = 8
 release-check: override export JEPSEN_ARGS = test-all --only-mixed --time-limit 20
 
