@@ -153,9 +153,9 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         }
     }
 
-    show_latencies(bench, &rows, LIGHT, "150 puts and 300 gets a second");
+    show_latencies(bench, &rows, LIGHT, "150 puts and 300 gets per second");
     show_throughput(bench, &rows);
-    show_latencies(bench, &rows, BUSY, "5,000 puts a second");
+    show_latencies(bench, &rows, BUSY, "5,000 puts per second");
     show_large(bench, &rows);
     Ok(())
 }
@@ -350,7 +350,7 @@ fn show_latencies(
     }
 
     let title = format!("{title}, {}. A far or slow follower is follower2:", bench.legend());
-    bench.report.table(&title, "call | limit, ms | p50, ms | p99, ms | leader changed", &lines);
+    bench.report.table(&title, "request | limit, ms | p50, ms | p99, ms | leader changed", &lines);
 }
 
 fn show_throughput(bench: &mut BenchSession<'_>, rows: &[&CloudRow]) {
@@ -371,7 +371,7 @@ fn show_throughput(bench: &mut BenchSession<'_>, rows: &[&CloudRow]) {
     }
 
     let title = format!("{CLIENTS} clients, members {FAR:?} apart, {}:", bench.legend());
-    let header = "row | limit, calls/s | calls/s | mökv's ratio | CPU a call, µs | leader changed";
+    let header = "row | limit, requests/s | requests/s | mökv's ratio | CPU per request, µs | leader changed";
     bench.report.table(&title, header, &lines);
 }
 

@@ -56,7 +56,7 @@ fn run(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     };
     let title = "With TLS and access control, and 40% of a core for each executor:";
     let lines = rows.map(line);
-    bench.report.table(title, "a second | one executor / two | ratio", &lines);
+    bench.report.table(title, "per second | one executor / two | ratio", &lines);
     Ok(())
 }
 

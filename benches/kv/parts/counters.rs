@@ -126,7 +126,11 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         };
         let lines = Vec::from_iter(rows_of(variant).into_iter().map(line));
         let title = format!("{variant}. Ratios are to {PLAIN_PUT}, or on one key to {HOT_SWAP}:");
-        bench.report.table(&title, "job | calls/s | ratio | CPU a call, µs | ratio", &lines);
+        bench.report.table(
+            &title,
+            "job | requests/s | ratio | CPU per request, µs | ratio",
+            &lines,
+        );
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     }
 
     let title = format!("{} keys deleted and compacted, {}:", number(count as f64), bench.legend());
-    bench.report.table(&title, "row | CPU a key, µs | ratio", &lines);
+    bench.report.table(&title, "row | CPU per key, µs | ratio", &lines);
     Ok(())
 }
 

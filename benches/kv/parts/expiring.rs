@@ -182,7 +182,7 @@ fn measure_memory(bench: &mut BenchSession<'_>, count: usize) -> Result<Expiring
 
     let title = format!("One member, whose keys have a TTL and {PAYLOAD_BYTES} bytes of data:");
     let line = [vec![number(count as f64)], figures.map(|figure| number(figure.1)).into()].concat();
-    bench.report.table(&title, "keys | written in, s | bytes a key | at the peak", &[line]);
+    bench.report.table(&title, "keys | written in, s | bytes per key | at the peak", &[line]);
     Ok(member)
 }
 
@@ -208,7 +208,7 @@ fn measure_delays(
     }
     if rows.contains(&EXPIRY) {
         let figures = beside_puts(addr, || expire_keys(addr, count))?;
-        results.push((EXPIRY, "20,000 expiries a second", figures));
+        results.push((EXPIRY, "20,000 expiries per second", figures));
     }
 
     // Measure an idle member too, which shows the delays of the machine and its disk.

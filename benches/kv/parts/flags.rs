@@ -129,7 +129,7 @@ impl FlagComparison {
         let lines = Vec::from_iter(rows.iter().map(line));
 
         let title = format!("{} of {store}, {}:", self.subject, self.legend);
-        let header = "load | calls/s | p50, ms | CPU a call, µs | ratio";
+        let header = "load | requests/s | p50, ms | CPU per request, µs | ratio";
         bench.report.table(&title, header, &lines);
     }
 }

@@ -76,9 +76,13 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         ]
     };
     let lines = Vec::from_iter(loads.iter().map(line));
-    let header = "connections x calls | calls/s | ratio | p99, ms | CPU a call, µs \
+    let header = "connections x requests | requests/s | ratio | p99, ms | CPU per request, µs \
                   | of the baseline | etcd's ratio";
-    bench.report.table(&format!("Calls of ghz at the leader, {}:", bench.legend()), header, &lines);
+    bench.report.table(
+        &format!("Requests of ghz at the leader, {}:", bench.legend()),
+        header,
+        &lines,
+    );
     Ok(())
 }
 

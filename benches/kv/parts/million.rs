@@ -85,7 +85,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
                 "Open loop at half of the saturated rate, {count_text} keys, {}:",
                 bench.legend()
             ),
-            "call | calls/s | snapshots | p50, ms | p99, ms | p99.9, ms | ratio",
+            "request | requests/s | snapshots | p50, ms | p99, ms | p99.9, ms | ratio",
             &[[vec!["put".to_owned()], figures, vec![cell(ratios)]].concat()],
         );
     }

@@ -150,7 +150,8 @@ fn compare_stores(bench: &mut BenchSession<'_>, names: &[String], flags: &[&str]
     }
 
     let title = format!("A quiet client, with `{}`, {}:", flags.join(" "), bench.legend());
-    let header = "row | get, p99 in ms | put, p50 | put, p99 | renewal, p99 | neighbour's calls/s";
+    let header =
+        "row | get, p99 in ms | put, p50 | put, p99 | renewal, p99 | neighbour's requests/s";
     bench.report.table(&title, header, &lines);
     Ok(())
 }

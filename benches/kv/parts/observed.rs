@@ -82,7 +82,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let lines = Vec::from_iter(rows.iter().map(line));
     bench.report.table(
         "Observers at 24x40, with / without:",
-        "row | calls/s | CPU a call, µs | ratio",
+        "row | requests/s | CPU per request, µs | ratio",
         &lines,
     );
     Ok(())

@@ -91,8 +91,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
          and its reads are not linearizable:",
         variants.join(" / ")
     );
-    let header =
-        "call and tasks | calls/s | ratio | p99, ms | CPU a call, µs | ratio | client's CPU, µs";
+    let header = "request and tasks | requests/s | ratio | p99, ms | CPU per request, µs | ratio | client's CPU, µs";
     bench.report.table(&title, header, &Vec::from_iter(rows.iter().map(line)));
     Ok(())
 }

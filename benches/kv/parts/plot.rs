@@ -10,7 +10,7 @@ use crate::Result;
 
 const TEXT: RGBColor = RGBColor(0x76, 0x7e, 0x88);
 const COLOURS: [RGBColor; 2] = [RGBColor(0x2f, 0x81, 0xf7), RGBColor(0xd1, 0x86, 0x16)];
-const TITLES: [&str; 2] = ["Calls a second", "Calls for the same CPU time"];
+const TITLES: [&str; 2] = ["Requests per second", "Requests for the same CPU time"];
 
 // The layout, in pixels.
 const LABELS: i32 = 160;
@@ -56,7 +56,7 @@ pub(super) fn draw(path: &Path, stores: [&str; 2], rows: &[(String, [f64; 2])]) 
         bar((x, y - BAR / 2), BAR, i)?;
         write(stores[i], (x + BAR + 6, y), HPos::Left, FontStyle::Normal)?;
     }
-    let note = "24x40: 24 connections with 40 calls in flight";
+    let note = "24x40: 24 connections with 40 requests in flight";
     write(note, (LABELS + PANEL, y), HPos::Left, FontStyle::Normal)?;
     Ok(area.present()?)
 }

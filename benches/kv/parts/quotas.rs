@@ -59,7 +59,7 @@ fn puts(bench: &mut BenchSession<'_>) -> Result<()> {
     let cells = ["per_second", "p99_ms", "cpu_us"].map(|figure| cell(bench.medians(PUTS, figure)));
     let title = format!("Puts under {QUOTAS} quotas, {}:", bench.legend());
     let line = [vec![format!("put {load}")], cells.into()].concat();
-    bench.report.table(&title, "load | calls/s | p99, ms | CPU a call, µs", &[line]);
+    bench.report.table(&title, "load | requests/s | p99, ms | CPU per request, µs", &[line]);
     Ok(())
 }
 

@@ -169,9 +169,9 @@ fn show(bench: &mut BenchSession<'_>, rows: &[ThroughputRow]) -> Result<()> {
         }
     }
 
-    let header = "connections x calls | calls/s | ratio | p99, ms | CPU a call, µs \
+    let header = "connections x requests | requests/s | ratio | p99, ms | CPU per request, µs \
                   | of the baseline | etcd's ratio";
-    bench.report.table(&format!("Calls at all members, {}:", bench.legend()), header, &lines);
+    bench.report.table(&format!("Requests at all members, {}:", bench.legend()), header, &lines);
     if bars.is_empty() {
         Ok(())
     } else {

@@ -32,13 +32,13 @@ pub(super) const PART: BenchPart =
 
 #[rustfmt::skip]
 const ROWS: [WorkloadRow; 33] = [
-    WorkloadRow::new("renew-100", "300 clients renew 100 leases a second", "renewal").at_rate(),
-    WorkloadRow::new("renew-500", "300 clients renew 500 leases a second", "renewal").at_rate(),
+    WorkloadRow::new("renew-100", "300 clients renew 100 leases per second", "renewal").at_rate(),
+    WorkloadRow::new("renew-500", "300 clients renew 500 leases per second", "renewal").at_rate(),
     WorkloadRow::new("renew-leader", "the same, all at the leader", "renewal").at_rate(),
-    WorkloadRow::new("renew-proxy", "300 clients with one address renew 100 a second", "renewal").at_rate(),
+    WorkloadRow::new("renew-proxy", "300 clients with one address renew 100 per second", "renewal").at_rate(),
     WorkloadRow::new("renew-once", "`KeepAliveOnce`, one at a time", "renewal"),
     WorkloadRow::new("renew-bursts", "bursts of 3,000 renewals on one stream", "renewal"),
-    WorkloadRow::new("time-to-live", "`TimeToLive` at the leader, one at a time", "call"),
+    WorkloadRow::new("time-to-live", "`TimeToLive` at the leader, one at a time", "request"),
     WorkloadRow::new("revoke", "grant, put and revoke, 64 at once", "lease"),
     WorkloadRow::new("expiry", "grant, put and expiry, 64 at once", "lease"),
     WorkloadRow::new("watch-one", "1,000 watchers of one key", "event"),
@@ -48,19 +48,19 @@ const ROWS: [WorkloadRow; 33] = [
     WorkloadRow::new("watch-resume", "the same watchers resume, 20,000 events behind", "watcher"),
     WorkloadRow::new("lock", "a lock with 100 contenders", "handover"),
     WorkloadRow::new("stm", "transfers in the client's STM, 16 at once", "attempt"),
-    WorkloadRow::new("get", "get, 64 at once", "call"),
-    WorkloadRow::new("last-keys", "the last ten of 20,000 keys", "call"),
+    WorkloadRow::new("get", "get, 64 at once", "request"),
+    WorkloadRow::new("last-keys", "the last ten of 20,000 keys", "request"),
     WorkloadRow::new("sorted", "20,000 keys, sorted by revision", "key"),
     WorkloadRow::new("past-pages", "pages of 500 keys at a past revision", "page"),
     WorkloadRow::new("txn", "transactions of 128 compares and puts, with `prev_kv`", "put"),
     WorkloadRow::new("delete", "delete and compact 20,000 keys", "key"),
-    WorkloadRow::new("json", "get as JSON, one at a time", "call"),
+    WorkloadRow::new("json", "get as JSON, one at a time", "request"),
     WorkloadRow::new("list-values", "list of 2,000 values of 8 KiB", "key"),
     WorkloadRow::new("snapshot", "`Snapshot` of the same values", "key"),
     WorkloadRow::new("login", "a user's first login", "login"),
-    WorkloadRow::new("token", "get with a token, 64 at once", "call"),
-    WorkloadRow::new("jwt", "the same with a JWT", "call").with(WorkloadSecurity::Jwt),
-    WorkloadRow::new("role", "a new role beside 30,000 watchers", "call"),
+    WorkloadRow::new("token", "get with a token, 64 at once", "request"),
+    WorkloadRow::new("jwt", "the same with a JWT", "request").with(WorkloadSecurity::Jwt),
+    WorkloadRow::new("role", "a new role beside 30,000 watchers", "request"),
     WorkloadRow::new("connect-ecdsa", "new TLS connection, ECDSA", "connection").with(WorkloadSecurity::Tls("ecdsa")),
     WorkloadRow::new("connect-rsa", "new TLS connection, RSA", "connection").with(WorkloadSecurity::Tls("rsa")),
     WorkloadRow::new("connect-resumed", "the same, offering to resume a session", "connection").with(WorkloadSecurity::Tls("rsa")),
@@ -170,8 +170,12 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         ]
     };
     let lines = Vec::from_iter(rows.iter().map(line));
-    let header = "workload | for each | CPU, µs | of the baseline | etcd's ratio | bytes to disk";
-    bench.report.table(&format!("Calls of etcd's Go client, {}:", bench.legend()), header, &lines);
+    let header = "workload | per | CPU, µs | of the baseline | etcd's ratio | bytes to disk";
+    bench.report.table(
+        &format!("Requests of etcd's Go client, {}:", bench.legend()),
+        header,
+        &lines,
+    );
     Ok(())
 }
 
