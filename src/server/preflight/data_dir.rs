@@ -99,9 +99,10 @@ fn check_usable(dir: &Path, existing: &Path, start_kind: StartKind) -> Preflight
         Ok(()) if existing == dir && start_kind == StartKind::Restart => {
             PreflightCheck::ok(NAME, format!("{} is writable", dir.display()))
         }
-        Ok(()) if existing == dir => {
-            PreflightCheck::ok(NAME, format!("{} is writable and not in use", dir.display()))
-        }
+        Ok(()) if existing == dir => PreflightCheck::ok(
+            NAME,
+            format!("{} is writable and not in use by mökv", dir.display()),
+        ),
         Ok(()) => PreflightCheck::ok(NAME, format!("{} can be made", dir.display())),
         Err(DataDirLockError { problem, fix, .. }) => PreflightCheck::fail(NAME, problem, fix),
     }
