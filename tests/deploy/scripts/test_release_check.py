@@ -39,6 +39,8 @@ receiver:
 > @grep -q SCHED_IDLE pipe && chrt --pid $$$$ | grep -q SCHED_OTHER
 blocked:
 > @exec cat pipe
+endless:
+> @exec tail --follow /dev/null 8>pipe 8>&-
 """
 # Has release-check, the leader of its session, signalled. Its cleanup takes time, and forgets a process.
 # That process starts before the trap is set: a child that is signalled right after its fork runs the trap too.
@@ -161,14 +163,30 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.check("sender receiver", "--background", "sender")[0], 0)
 
     def test_a_failure_in_the_background_fails_the_run_and_stops_no_other_suite(self):
-        self.assertEqual(self.check("bad good", "--background", "bad good"), (1, ["dist", "bad", "good"]))
-        self.assertEqual(self.table["good"][1], "passed")
+        self.assertEqual(self.check("good")[0], 0)
+        self.assertEqual(self.check("bad first", "--background", "bad first"), (1, ["bad", "first"]))
+        self.assertEqual(self.table["first"], (self.first, "passed"))
+
+    def test_the_background_runs_during_the_build_and_its_results_last_until_the_sources_change(self):
+        os.mkfifo(self.root / "pipe")
+        self.assertEqual(self.check("sender", "--background", "sender", MEANWHILE="cat pipe"), (0, ["dist"]))
+        self.assertEqual(self.check("sender", CHECKS="dist"), (0, ["dist"]))
+        self.assertEqual(self.table["sender"], (self.first, "passed"))
+        self.commit("src", "2")
+        self.assertEqual(self.check("sender", CHECKS="dist"), (0, ["dist"]))
+        self.assertEqual(self.table["sender"][1], "not run: the release has changed since")
+
+    def test_a_failed_build_interrupts_the_background(self):
+        os.mkfifo(self.root / "pipe")
+        done = self.check("endless", "--background", "endless", MEANWHILE="cat pipe; exit 1")
+        self.assertEqual(done, (1, ["dist"]))
+        self.assertEqual(self.table["endless"][1], "not run: interrupted")
 
     def test_a_signal_interrupts_the_foreground_and_the_background(self):
         os.mkfifo(self.root / "pipe")
         # The signal is sent once `blocked` has opened the pipe.
         self.commit("suite", "exec 8>pipe" + SUITE)
-        done = self.check("blocked good interrupted", "--background", "blocked good", SIGNAL="TERM")
+        done = self.check("blocked first interrupted", "--background", "blocked first", SIGNAL="TERM")
         self.assertEqual(done, (143, ["dist", "interrupted", "cleanup"]))
         self.assertEqual(self.table["blocked"][1], "not run: interrupted")
 
