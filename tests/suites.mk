@@ -258,7 +258,7 @@ monitoring: server ## Check metrics, alerts and dashboard with promtool and a re
 	$(call step,$@)
 	tests/deploy/monitoring/run $(TOOLS) $(SERVER)
 
-chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time (some minutes)
+chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time
 	$(call step,$@)
 	$(with_tools) install_unittest; "$$UNITTEST" deploy/mokv
 
@@ -276,7 +276,7 @@ python-install: server $(call built,wheel python-module) ## Install the Python p
 	$(call step,$@)
 	client/python/tests/run $(TOOLS) $(SERVER) install $(WHEELS)
 
-upgrade: server $(call built,process-tests) ## Upgrade clusters of the previous release and go back, and refuse older ones; builds three releases the first time (some minutes)
+upgrade: server $(call built,process-tests) ## Upgrade clusters of the previous release and go back, and refuse older ones; builds three releases the first time
 	tests/interop/upgrade $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl
@@ -286,10 +286,10 @@ x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's cr
 	MOKV_CHAINS=$(CHAINS) $(call cargo_test,--locked --lib) outcomes_agree_with_go --ignored --nocapture
 	rm $(CHAINS)
 
-kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
+kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time
 	tests/interop/etcd/kubernetes/run $(TOOLS) $(SERVER)
 
-envtest: server ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
+envtest: server ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time
 	tests/interop/etcd/envtest/run $(TOOLS) $(SERVER)
 
 control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
@@ -367,10 +367,10 @@ soak: binaries ## Run seeds that no soak has run before for SOAK_MINUTES (60), w
 	$(BUILT)/sim --soak $(SOAK_MINUTES)
 
 MUTATIONS := $(CARGO) build --locked --bin mutations --example quickstart && target/debug/mutations
-mutations: ## Check that the simulator finds each mistake of sim/mutations.toml, and write target/mutations.md (many minutes)
+mutations: ## Check that the simulator finds each mistake of sim/mutations.toml, and write target/mutations.md
 	$(MUTATIONS)
 
-model: ## Explore Raft exhaustively within larger bounds than `make scenarios` does (some minutes)
+model: ## Explore Raft exhaustively within larger bounds than `make scenarios` does
 	$(call cargo_test,$(CHECKED) --test searches) model:: --include-ignored --nocapture
 
 FUZZ_SECONDS ?= 600
@@ -398,7 +398,7 @@ chaos: setup release-server process-tests ## Run clusters under faults for CHAOS
 		CONCURRENT_CLUSTERS=1 $(ON_RELEASE) $(PROCESS) chaos::clusters --nocapture --test-threads 2
 	$(with_tools) install_go; cd tests/faults/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
 
-chaos-mutations: setup process-tests ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
+chaos-mutations: setup process-tests ## Check that the faults and checks of `make chaos` find mistakes in servers
 	$(MUTATIONS) --build
 	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(PROCESS) chaos::mutations:: --ignored --nocapture
 
@@ -425,7 +425,7 @@ sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
 	tests/faults/sanitizer/run target/sanitizer
 
 JEPSEN_ARGS ?=
-jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (an hour)
+jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen
 	jepsen/run $(RELEASE_SERVER) target/jepsen $(JEPSEN_ARGS)
 
 ##@ Further measurements
@@ -437,13 +437,13 @@ BENCH_NEEDS_WHEEL := $(if $(MOKV_BENCH_PYTHON),,$(filter python%,$(PARTS)))
 ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) $(RELEASE_SERVER) target/ghz $(HOST)
 
-failover: release-server ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail (15 minutes)
+failover: release-server ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail
 	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
 
 idle: release-server process-tests ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
 	$(ON_RELEASE) $(ANY_PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
 
-large: release-server process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
+large: release-server process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million; needs 12 GB of memory
 	$(ON_RELEASE) $(LONG_TESTS) large:: --ignored --nocapture --test-threads 1
 
 ##@ Further targets for containers and Kubernetes
