@@ -77,7 +77,7 @@ fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         }
     }
 
-    let title = "CPU time of a call from Go in µs, for all servers + the client. \
+    let title = "CPU time of a request from Go in µs, for all servers + the client. \
                  The ratio is with the package / without it:";
     print_table(bench, &rows, title, "total_cpu_us", &["cpu_us", "client_cpu_us"]);
     print_table(bench, &rows, "Median latency of those requests in ms:", "p50_ms", &["p50_ms"]);
