@@ -8,6 +8,14 @@
 //! | `expiring-backup` | 30% of them | `mokv snapshot save` and `mokv snapshot restore` |
 //! | `expiring-archive` | 30% of them | `mokv archive run` and `mokv snapshot restore` |
 //! | `expiring-export` | 30% of them | `mokv export` and `mokv import` |
+//!
+//! The snapshot is an ordinary one, triggered by filling the log with no-op transactions. The other
+//! client's puts to the idle member show the delays that the machine itself causes.
+//!
+//! Each restore starts a new member, which must contain all keys. In a sample, each key must have
+//! its value, its own lease, and its granted and remaining TTL. Keys from an archive start with
+//! their full TTL. The archiver starts after a quarter of the puts, so it receives the remaining
+//! keys through its watch.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

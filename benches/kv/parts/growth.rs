@@ -9,6 +9,9 @@
 //! only that member's CPU time. The round then reads the pages. Valkey restarts as a single server
 //! from a snapshot without a log, which is its fastest start.
 //!
+//! A later page is read at the revision of the first page, after further writes, from each member
+//! in turn. A member that has not served the list before must first count those writes.
+//!
 //! `growth-10m` needs 6 GB of memory for each build of mökv.
 
 use std::fs;

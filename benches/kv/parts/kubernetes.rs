@@ -9,6 +9,10 @@
 //! cache. Such a get learns the store's revision by reading a missing key, and waits until the
 //! watch has reached that revision. A watch of one kind sees no changes of other kinds, so the API
 //! server requests progress notifications.
+//!
+//! A number of nodes passes if the p99 write latency stays below 100 ms for three minutes, no event
+//! or get is delayed by a second, and the store retains the last minute of history. No real API
+//! servers are involved, so the result does not show their limits.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;

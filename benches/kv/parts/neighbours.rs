@@ -7,6 +7,9 @@
 //! A round lasts 4 s, on a new member. `--io uring,epoll --executors 1,4` gives a table for each
 //! combination. `beside-import` imports values of 200 bytes, and its rate counts batches of 127
 //! keys.
+//!
+//! The member needs one core per executor, and the clients need one more. With fewer cores, the
+//! latencies include the kernel's scheduling delays.
 
 use std::cell::Cell;
 use std::io::Write;

@@ -3,6 +3,7 @@
 //!
 //! The first executor orders and applies all writes, so its CPU time per operation bounds the
 //! throughput on many cores. Per-thread CPU clocks show that time even on a machine with few cores.
+//! The resulting limit is derived, not measured, and omits the contention between many cores.
 //!
 //! Writes also cause deferred work: trimming the history, and snapshots. A short measurement would
 //! miss most of that work, and would be valid only for a burst. So the history is kept small, and a

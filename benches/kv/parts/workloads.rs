@@ -5,7 +5,9 @@
 //! synchronizes with this module. Each row has new servers, so it can be repeated alone. Both
 //! stores start with etcd's flags.
 //!
-//! Some rows have a low rate, so the CPU time that the servers use while idle is subtracted.
+//! A row performs a fixed amount of work, so `--seconds` has no effect. Its CPU time and disk
+//! writes are those of all three servers, from the first request until they are idle again. Some
+//! rows have a low rate, so the CPU time that the servers use while idle is subtracted.
 //!
 //! The rows with a fixed rate of lease renewals measure a steady state: 12 s, after a warm-up of 6
 //! s at the same rate. At 100 renewals per second, idle work is over a third of the CPU time, so a
