@@ -46,13 +46,13 @@ pub(super) fn always() -> Vec<Property<RaftModel>> {
             ahead.all(|entry| entry.kind() != EntryKind::Configuration)
         }),
         Property::always("at most one change is pending", |_, state: &ModelState| {
-            state.each_server().all(|server| {
-                let commit = server.raft.log.commit();
-                let is_pending = |entry: &&Entry| {
-                    entry.index() > commit && entry.kind() == EntryKind::Configuration
-                };
-                !server.is_leader() || server.log().iter().filter(is_pending).count() <= 1
-            })
+            // A restart resets the commit index, so only the history shows what is committed.
+            let is_pending = |entry: &&Entry| {
+                entry.kind() == EntryKind::Configuration
+                    && !state.history.committed.contains_key(&(entry.index(), entry.term()))
+            };
+            let mut leaders = state.each_server().filter(|server| server.is_leader());
+            leaders.all(|leader| leader.log().iter().filter(is_pending).count() <= 1)
         }),
         Property::always("no server stops itself", |_, state: &ModelState| {
             state.panicked.is_none()
