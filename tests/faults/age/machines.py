@@ -118,8 +118,8 @@ class Machine:
         ]
         self._channel = grpc.secure_channel(f"{self.address}:{RPC_PORT}", grpc.ssl_channel_credentials(*files), options)
 
-    def restore(self, backup: Path, *options: str) -> None:
-        run(os.environ["MOKV"], "snapshot", "restore", backup, *self._identity, *flags(**SETTINGS), *options)
+    def restore(self, backup: Path) -> None:
+        run(os.environ["MOKV"], "snapshot", "restore", backup, *self._identity, *flags(**SETTINGS))
 
     def start(self, seeds: Sequence[Machine], **settings: object) -> None:
         settings["start_join_addrs"] = ",".join(f"{seed.host}:{PEER_PORT}" for seed in seeds) or None

@@ -50,10 +50,10 @@ def wait_for_voters(voters: Sequence[Machine]) -> None:
         voter.revision()
 
 
-def restore(network: Network, prefix: str, backup: Path, *options: str) -> list[Machine]:
+def restore(network: Network, prefix: str, backup: Path) -> list[Machine]:
     voters = [Machine(network, f"{prefix}-{number}") for number in range(1, VOTERS + 1)]
     for voter in voters:
-        voter.restore(backup, *options)
+        voter.restore(backup)
     for voter in voters:
         voter.start(voters, bootstrap_expect=VOTERS)
     wait_for_voters(voters)
@@ -62,7 +62,7 @@ def restore(network: Network, prefix: str, backup: Path, *options: str) -> list[
 
 
 def found_cluster(network: Network, months: int) -> list[Machine]:
-    """Starts a cluster from a backup, since only a restore can choose the revision."""
+    """Starts a cluster from a backup, since a restore raises the revision to that of an old cluster."""
     origin = Machine(network, "origin")
     origin.start([], bootstrap="true")
     load.populate(origin, months)
@@ -211,11 +211,10 @@ def main() -> None:
         most_months = months + MAX_EXTRA_MONTHS
         box.certificate_days = 2 * most_months * MONTH_DAYS
         voters = found_cluster(Network(box), most_months)
-        assert voters[0].revision() < 2**32
+        assert voters[0].revision() > 2**32, "the revision fits into 32 bits"
 
         by_month, problems = grow_old(voters, months)
         age = max(by_month)
-        assert voters[0].revision() > 2**32
         assert voters[0].days_in_log() >= age * MONTH_DAYS, "the clocks have not advanced"
 
         problems += compare_with_twin(voters, by_month[age], age)
